@@ -124,6 +124,19 @@ async def test_a_reader_may_stop_early(terminal: Terminal, line):  # noqa: F811
     assert (ended.returncode, b"Broken" in ended.stderr) == (0, False)
 
 
+async def test_a_change_is_reported_if_its_answer_cannot_be_printed(terminal: Terminal):  # noqa: F811
+    """Otherwise the exit code alone says that it has failed."""
+    task = await terminal.edge.submit()
+    command = [sys.executable, "-m", "cronoq.cli", "--endpoint", terminal.endpoint]
+    read_end, write_end = os.pipe()
+    os.close(read_end)
+    with os.fdopen(write_end, "wb") as pipe:
+        ended = await asyncio.to_thread(
+            subprocess.run, [*command, "cancel", str(task)], stdout=pipe, stderr=subprocess.PIPE
+        )
+    assert (ended.returncode, b"had accepted a change" in ended.stderr) == (1, True)
+
+
 async def test_a_reader_of_a_log_may_stop_early(terminal: Terminal):  # noqa: F811
     """The exit code stays that of the task."""
     worker = Worker(endpoint=terminal.endpoint)

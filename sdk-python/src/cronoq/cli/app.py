@@ -145,10 +145,13 @@ def _run(arguments: Sequence[str], output: Output) -> int:
         if isinstance(error.__context__ or error, KeyboardInterrupt):  # as at a question
             received.add(signal.SIGINT)
         return INTERRUPTED
-    except BrokenPipeError:
-        # Whoever read has enough; flushing at exit would fail once more.
-        sys.stdout = None
-        return 0
+    except (BrokenPipeError, SystemExit) as error:  # typer and rich make an exit of the former
+        if isinstance(error, SystemExit) and not isinstance(error.__context__, BrokenPipeError):
+            raise
+        sys.stdout = None  # Flushing at exit would fail once more.
+        if output.unconfirmed.has_confirmed_any:
+            output.warn(f"standard output was closed; {ACCEPTED}")
+        return FAILED  # The command did not get to its own exit code.
     except UnicodeEncodeError as error:
         # Not refused beforehand: paths and payloads may hold any bytes.
         if not any(error.object in argument for argument in arguments):
@@ -159,6 +162,8 @@ def _run(arguments: Sequence[str], output: Output) -> int:
         code = _told(error)
         if not isinstance(error, CronoqError) and output.unconfirmed.has_confirmed_any:
             output.warn(ACCEPTED)
+    if code == INTERRUPTED:  # typer's answer to Ctrl-C, as while a payload is read
+        received.add(signal.SIGINT)
     if isinstance(code, int) and code:
         return code
     return UNAVAILABLE if output.is_incomplete else 0

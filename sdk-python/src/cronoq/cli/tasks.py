@@ -488,6 +488,7 @@ def watch(
                 return
 
     try:
-        here.run(work)
+        with until_reader_leaves():
+            here.run(work)
     except KeyboardInterrupt, asyncio.CancelledError:
         raise typer.Exit(0) from None
