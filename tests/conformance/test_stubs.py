@@ -71,7 +71,10 @@ def test_go_stubs_compile_under_the_given_import_path(tmp_path):
 def test_typescript_stubs_compile(tmp_path):
     """In strict mode."""
     _stubs(tmp_path, "typescript", "gen")
-    (tmp_path / "node_modules").symlink_to(ROOT / "sdk-typescript/node_modules")
+    modules = ROOT / "sdk-typescript/node_modules"
+    if not (modules / "typescript-7").exists():  # The long campaign may be the first to need them.
+        _run(modules.parent, "npm", "ci", "--no-audit", "--no-fund")
+    (tmp_path / "node_modules").symlink_to(modules)
     files = sorted(tmp_path.glob("gen/cronoq/v1/*.ts"))
     assert files
     options = ("--strict", "--noEmit", "--skipLibCheck", "--module", "nodenext", "--types", "node")
