@@ -146,7 +146,9 @@ def _run(arguments: Sequence[str], output: Output) -> int:
             received.add(signal.SIGINT)
         return INTERRUPTED
     except (BrokenPipeError, SystemExit) as error:  # typer and rich make an exit of the former
-        if isinstance(error, SystemExit) and not isinstance(error.__context__, BrokenPipeError):
+        if isinstance(error, SystemExit) and not (
+            error.code == 1 and isinstance(error.__context__, BrokenPipeError)
+        ):
             raise
         sys.stdout = None  # Flushing at exit would fail once more.
         if output.unconfirmed.has_confirmed_any:
@@ -162,7 +164,8 @@ def _run(arguments: Sequence[str], output: Output) -> int:
         code = _told(error)
         if not isinstance(error, CronoqError) and output.unconfirmed.has_confirmed_any:
             output.warn(ACCEPTED)
-    if code == INTERRUPTED:  # typer's answer to Ctrl-C, as while a payload is read
+    # It is typer's answer to Ctrl-C, as while a payload is read, but `dev` chooses it itself.
+    if code == INTERRUPTED and rest[:1] != ["dev"]:
         received.add(signal.SIGINT)
     if isinstance(code, int) and code:
         return code
