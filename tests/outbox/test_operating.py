@@ -10,6 +10,7 @@ from cronoq_server import config
 from cronoq_server.api.attention import conditions
 from cronoq_server.engine.memory import limits
 from cronoq_server.outbox import relay
+from cronoq_server.outbox.errors import OutboxError
 from tests.api.conftest import ANY_PORT
 from tests.api.web import browsing
 from tests.outbox.rig import POOLS, eventually, relaying, task_keys
@@ -70,23 +71,49 @@ async def test_refused_rows_are_shown_retried_and_dropped(shop, capsys):
         assert await client.outboxes() == []
 
 
-async def test_a_removed_outbox_keeps_no_row_that_it_has_admitted(shop, monkeypatch):
+@pytest.mark.parametrize("failures", [0, 1])
+async def test_a_removed_outbox_keeps_no_row_that_it_has_admitted(shop, monkeypatch, failures):
     """After a restore of the store, or in another cluster, that row would run again."""
-    admitted, may_delete = asyncio.Event(), asyncio.Event()
-    delete = relay.Database.delete
+    deleting, may_delete = asyncio.Event(), asyncio.Event()
+    delete, errors = relay.Database.delete, [OutboxError("connection lost")] * failures
 
     async def held_back(database, rows):
-        admitted.set()
-        await may_delete.wait()
+        if errors:
+            raise errors.pop()
+        if not deleting.is_set():
+            deleting.set()
+            await may_delete.wait()
         await delete(database, rows)
 
     monkeypatch.setattr(relay.Database, "delete", held_back)
     await shop.submit()
     async with relaying(POOLS + shop.outbox()) as (edge, _):
-        await admitted.wait()
+        await deleting.wait()
         assert edge.server.reload(config.parse(ANY_PORT + POOLS)) == ()
         may_delete.set()
     assert await shop.count() == 0
+
+
+async def test_a_removed_outbox_begins_no_batch(shop):
+    """Its relay was waiting for the lock, which an erasure may hold."""
+    async with relaying(POOLS + shop.outbox()) as (edge, _):
+        lock = edge.server.api.outboxes.running["shop"].relay.batch_lock
+        async with lock:
+            await shop.submit()
+            await eventually(lambda: lock._waiters)
+            assert edge.server.reload(config.parse(ANY_PORT + POOLS)) == ()
+    assert await shop.count() == 1
+
+
+async def test_a_removed_outbox_stops_at_once_for_a_successor(shop):
+    """A cancel holds up only the successor, so the old relay could admit a cancelled row."""
+    async with relaying(POOLS + shop.outbox()) as (edge, _):
+        old = edge.server.api.outboxes.running["shop"]
+        assert edge.server.reload(config.parse(ANY_PORT + POOLS)) == ()
+        assert not old.is_stopped
+        renamed = shop.outbox().replace("'shop'", "'store'")
+        assert edge.server.reload(config.parse(ANY_PORT + POOLS + renamed)) == ()
+        assert old.is_stopped
 
 
 async def test_rows_reach_a_pool_that_a_reload_adds(shop, caplog):

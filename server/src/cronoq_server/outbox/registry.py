@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Collection, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -35,6 +35,7 @@ class Outbox:
 
     def __init__(self, config: OutboxConfig, admission: Admission, claim: Claim) -> None:
         self.config = config
+        self.is_stopped = False
         self.relay = Relay(config, admission, claim)
         self.database = Database(config.database(), LOOKUP_TIMEOUT_S)
         self._tasks: set[asyncio.Task[Any]] = {asyncio.create_task(self.relay.run())}
@@ -103,21 +104,21 @@ class Outbox:
 
     def stop(self) -> set[asyncio.Task[Any]]:
         """Cancels its tasks and returns them."""
-        self.relay.error = "stopped"
+        if self.is_stopped:
+            return self._tasks
+        self.is_stopped, self.relay.error = True, "stopped"
         for task in self._tasks:
             task.cancel()
         self.database.close()
         return self._tasks
 
-    async def stop_after_batch(self) -> None:
+    def stop_after_batch(self) -> set[asyncio.Task[Any]]:
         """Lets the relay delete the rows that it has admitted, which no later one may do."""
-        try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(LAST_BATCH_S), self.relay.batch_lock:
-                    pass
-        finally:
-            tasks = self.stop()
-        await asyncio.wait(tasks)
+        self.relay.is_ending = True
+        last = asyncio.create_task(self.relay.end_batch(LAST_BATCH_S))
+        last.add_done_callback(lambda _: self.stop())
+        self._tasks.add(last)
+        return self._tasks
 
 
 class Outboxes:
@@ -134,6 +135,7 @@ class Outboxes:
         self._claimant: int | None = None  # while it leads
         self._store_created = ""
         self._pins: dict[tuple[OutboxConfig, str], Pin] = {}  # kept so that each warns once
+        self._ending: list[Outbox] = []
         self._stopping: set[asyncio.Task[Any]] = set()
 
     @property
@@ -152,11 +154,16 @@ class Outboxes:
                     kept.relay.claim.try_again()
                 self.running[config.name] = kept or self._start(config, self._claimant)
         for outbox in before.values():
-            is_removed = self._claimant is not None and outbox.config.name not in self.running
-            last = {asyncio.create_task(outbox.stop_after_batch())} if is_removed else outbox.stop()
-            for task in last:
+            self._ending.append(outbox)
+            for task in outbox.stop() if self._claimant is None else outbox.stop_after_batch():
                 self._stopping.add(task)
                 task.add_done_callback(self._stopping.discard)
+        # Cancels and erasures take only the successor's lock, so they would not hold this one up.
+        databases = {outbox.config.database() for outbox in self.running.values()}
+        for outbox in self._ending:
+            if outbox.config.name in self.running or outbox.config.database() in databases:
+                outbox.stop()
+        self._ending = [outbox for outbox in self._ending if not outbox.is_stopped]
 
     def _start(self, config: OutboxConfig, claimant: int) -> Outbox:
         claim = Claim(config.name, claimant, self._store_created)

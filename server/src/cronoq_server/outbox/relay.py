@@ -147,6 +147,7 @@ class Relay:
         oldest_s: Age of the oldest row that is first in one of this shard's pools.
         refused: Refused rows in the database, up to `COUNT_MAX`.
         batch_lock: Held from the read of a batch to its delete.
+        is_ending: It begins no further batch.
         claim: Keeps other clusters away.
     """
 
@@ -156,6 +157,7 @@ class Relay:
         self.oldest_s = 0.0
         self.refused = 0
         self.batch_lock = asyncio.Lock()
+        self.is_ending = False
         self._config = config
         self._admission = admission
         self._database = Database(config.database(), QUERY_TIMEOUT_S, self.claim.hold)
@@ -206,6 +208,16 @@ class Relay:
             with contextlib.closing(self._database):
                 await cancel_and_wait(claiming)
 
+    async def end_batch(self, timeout_s: float) -> None:
+        """Deletes the rows that it has admitted, or logs that some may be left."""
+        with contextlib.suppress(TimeoutError, OutboxError):
+            async with asyncio.timeout(timeout_s), self.batch_lock:
+                await self._delete_admitted()
+                if not self._database.is_store_behind:
+                    return
+        text = "was removed, but may keep rows whose tasks were admitted"
+        self._log(logging.WARNING, "outbox_rows_kept", text)
+
     async def _keep_claim(self) -> NoReturn:
         """Rounds may be further apart than a claim lasts. They report what fails here."""
         while True:
@@ -227,7 +239,7 @@ class Relay:
         for queue in self._queues.values():
             if now >= queue.resume_at and not (scans and queue.is_empty):
                 async with self.batch_lock:
-                    has_more |= await self._relay_batch(queue)
+                    has_more |= not self.is_ending and await self._relay_batch(queue)
         if now >= self._count_at:
             self.refused = await self._database.count_refused(COUNT_MAX)
             if self._remaining is None or self._remaining:
