@@ -120,6 +120,24 @@ func correctedMap(pairs reflect.Value) (made reflect.Value, isChanged bool) {
 	return made, isChanged
 }
 
+// hasLockingWriter reports whether a copy of a type would include a marshaler's mutex, which may be locked.
+func hasLockingWriter(of reflect.Type) bool {
+	switch of.Kind() {
+	case reflect.Array:
+		return hasLockingWriter(of.Elem())
+	case reflect.Struct:
+		if info := infoOf(of); info.writesJSON || info.writesText {
+			return info.hasLock
+		}
+		for field := range of.Fields() {
+			if hasLockingWriter(field.Type) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
 func correctedStruct(record reflect.Value) (made reflect.Value, isChanged bool) {
 	fields := infoOf(record.Type()).jsonFields
 	for index := range fields {
@@ -139,6 +157,9 @@ func correctedStruct(record reflect.Value) (made reflect.Value, isChanged bool) 
 			continue
 		}
 		if !isChanged {
+			if hasLockingWriter(record.Type()) {
+				return record, false
+			}
 			made, isChanged = reflect.New(record.Type()).Elem(), true
 			made.Set(record)
 		}

@@ -192,3 +192,31 @@ func TestJSONReadsURLSafeBytesBesideRoundedIntegers(t *testing.T) {
 		t.Errorf("got %v, %v, %q", read, err, log)
 	}
 }
+
+// namedNode is only its name in JSON.
+type namedNode struct {
+	Next *namedNode
+	Hash []byte
+}
+
+func (*namedNode) MarshalText() ([]byte, error) { return []byte("node"), nil }
+
+func TestJSONLeavesAWritersOwnFieldsAlone(t *testing.T) {
+	node := &namedNode{}
+	node.Next = node
+	search := bytesSearch{steps: 100}
+	if search.finds(reflect.ValueOf(node), false) || search.steps < 99 {
+		t.Errorf("a type that writes text was entered, with %d steps left", search.steps)
+	}
+	if !hasLock(reflect.TypeFor[struct{ *lockedLabel }]()) {
+		t.Error("an embedded mutex was missed")
+	}
+	// Filling the nil slice would copy the mutex, which another goroutine may hold.
+	holder := &struct {
+		Label lockedLabel
+		Tags  []string
+	}{}
+	if _, isCopied := corrected(reflect.ValueOf(holder)); isCopied {
+		t.Error("a writer's mutex was copied")
+	}
+}

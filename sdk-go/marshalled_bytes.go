@@ -52,6 +52,9 @@ func (s *bytesSearch) finds(value reflect.Value, isMarshalled bool) bool {
 		return false
 	}
 	info := infoOf(value.Type())
+	if info.writesText && !info.writesJSON && value.Kind() != reflect.Interface {
+		return false // Its fields are not written, and may have cycles or need a lock.
+	}
 	if isMarshalled = isMarshalled || info.writesJSON; isMarshalled {
 		if s.seen == nil {
 			s.seen = references{}
@@ -159,7 +162,7 @@ func hidesBytes(of reflect.Type) bool {
 
 // hasLock reports whether a struct has a mutex, without which its fields must not be read.
 func hasLock(of reflect.Type) bool {
-	for field := range of.Fields() {
+	for _, field := range reflect.VisibleFields(of) {
 		if field.Type.Implements(lockerInterface) || reflect.PointerTo(field.Type).Implements(lockerInterface) {
 			return true
 		}
