@@ -40,9 +40,13 @@ func (c JSONCodec) encode(value any) ([]byte, string, error) {
 	}
 	if err == nil && (held.needsAddress || bytes.Contains(payload, []byte("null")) ||
 		mayHaveOffsetSeconds(payload) || hasLongInteger(payload)) {
-		if filled, isChanged := corrected(reflect.ValueOf(&value).Elem()); isChanged {
+		var made correction
+		if filled, isChanged := made.of(reflect.ValueOf(&value).Elem()); isChanged {
 			value = filled.Interface()
 			payload, err = marshalJSON(value)
+		}
+		if err == nil {
+			err = refuseOrWarn(made.problem, of, c.Strict)
 		}
 	}
 	if err == nil && hasReplacement(payload) {

@@ -2,16 +2,22 @@ package cronoq
 
 import (
 	"encoding/json"
+	"fmt"
 	"math"
 	"reflect"
 	"strconv"
 )
 
-// corrected returns a copy of a value in which nil slices and maps are empty ones and UTC offsets are
+// A correction prepares a value for encoding/json.
+type correction struct {
+	problem error // Why a part that needs a change has none.
+}
+
+// of returns a copy of a value in which nil slices and maps are empty ones and UTC offsets are
 // whole minutes, and false if nothing changes. encoding/json writes nil as null, which other languages
 // do not take for a list or a map. Only the parts that lead to changes are copied. The value must not
 // be circular. What an interface holds gets an address if it needs one; see skippedMethods.
-func corrected(value reflect.Value) (reflect.Value, bool) {
+func (c *correction) of(value reflect.Value) (reflect.Value, bool) {
 	if !value.IsValid() || isScalar(value.Kind()) {
 		return value, false
 	}
@@ -31,7 +37,7 @@ func corrected(value reflect.Value) (reflect.Value, bool) {
 		if held := value.Elem(); held.IsValid() && held.Type() == reflect.TypeFor[float64]() {
 			return exactDigits(held)
 		}
-		held, isChanged := corrected(value.Elem())
+		held, isChanged := c.of(value.Elem())
 		if value.IsNil() || !skippedMethodsOf(value.Elem().Type()).needsAddress {
 			return held, isChanged
 		}
@@ -43,17 +49,17 @@ func corrected(value reflect.Value) (reflect.Value, bool) {
 		if value.IsNil() || (isNullable(of.Elem().Kind()) && value.Elem().IsNil()) {
 			return value, false // A pointer says null on purpose.
 		}
-		if held, isChanged := corrected(value.Elem()); isChanged {
+		if held, isChanged := c.of(value.Elem()); isChanged {
 			made := reflect.New(of.Elem())
 			made.Elem().Set(held)
 			return made, true
 		}
 	case reflect.Slice, reflect.Array:
-		return correctedList(value)
+		return c.ofList(value)
 	case reflect.Map:
-		return correctedMap(value)
+		return c.ofMap(value)
 	case reflect.Struct:
-		return correctedStruct(value)
+		return c.ofStruct(value)
 	}
 	return value, false
 }
@@ -68,7 +74,7 @@ func exactDigits(held reflect.Value) (reflect.Value, bool) {
 	return held, false
 }
 
-func correctedList(list reflect.Value) (made reflect.Value, isChanged bool) {
+func (c *correction) ofList(list reflect.Value) (made reflect.Value, isChanged bool) {
 	of := list.Type()
 	if of.Kind() == reflect.Slice && list.IsNil() {
 		return reflect.MakeSlice(of, 0, 0), true
@@ -77,7 +83,7 @@ func correctedList(list reflect.Value) (made reflect.Value, isChanged bool) {
 		return list, false
 	}
 	for index := range list.Len() {
-		item, isNew := corrected(list.Index(index))
+		item, isNew := c.of(list.Index(index))
 		if !isNew {
 			continue
 		}
@@ -92,12 +98,12 @@ func correctedList(list reflect.Value) (made reflect.Value, isChanged bool) {
 	return made, isChanged
 }
 
-func correctedMap(pairs reflect.Value) (made reflect.Value, isChanged bool) {
+func (c *correction) ofMap(pairs reflect.Value) (made reflect.Value, isChanged bool) {
 	if pairs.IsNil() {
 		return reflect.MakeMap(pairs.Type()), true
 	}
 	for key, held := range pairs.Seq2() {
-		item, isNew := corrected(held)
+		item, isNew := c.of(held)
 		newKey, isMoved := correctedKey(key)
 		if !isNew && !isMoved {
 			continue
@@ -120,25 +126,61 @@ func correctedMap(pairs reflect.Value) (made reflect.Value, isChanged bool) {
 	return made, isChanged
 }
 
-// hasLockingWriter reports whether a copy of a type would include a marshaler's mutex, which may be locked.
-func hasLockingWriter(of reflect.Type) bool {
-	switch of.Kind() {
-	case reflect.Array:
-		return hasLockingWriter(of.Elem())
-	case reflect.Struct:
-		if info := infoOf(of); info.writesJSON || info.writesText {
-			return info.hasLock
+// lockingWriterIn returns a marshaler that a copy of a type would part from its lock, or nil. The copy's
+// mutex may be held for good, and guards nothing. A value receiver gets a copy anyway.
+func lockingWriterIn(of reflect.Type) reflect.Type {
+	if of.Kind() == reflect.Array {
+		return lockingWriterIn(of.Elem())
+	}
+	if of.Kind() != reflect.Struct {
+		return nil
+	}
+	info := infoOf(of)
+	if info.writesJSON || info.writesText {
+		if info.holdsLock && !isWrittenByValue(of) {
+			return of
 		}
-		for field := range of.Fields() {
-			if hasLockingWriter(field.Type) {
-				return true
-			}
+		return nil
+	}
+	for _, field := range info.jsonFields {
+		if writer := lockingWriterIn(field.of); writer != nil && !isBehindPointer(of, field.index) {
+			return writer
 		}
 	}
-	return false
+	return nil
 }
 
-func correctedStruct(record reflect.Value) (made reflect.Value, isChanged bool) {
+// lockingWriterOn is lockingWriterIn for all the structs that are copied to replace one field.
+func lockingWriterOn(of reflect.Type, index []int) (writer reflect.Type) {
+	for _, position := range index {
+		if of.Kind() == reflect.Pointer {
+			of = of.Elem()
+		}
+		if writer = lockingWriterIn(of); writer != nil {
+			break
+		}
+		of = of.Field(position).Type
+	}
+	return writer
+}
+
+// holdsLock is hasLock at any depth of what a copy includes.
+func holdsLock(of reflect.Type) bool {
+	if of.Kind() == reflect.Array {
+		return holdsLock(of.Elem())
+	}
+	if of.Kind() != reflect.Struct {
+		return false
+	}
+	for field := range of.Fields() {
+		if holdsLock(field.Type) {
+			return true
+		}
+	}
+	return hasLock(of)
+}
+
+func (c *correction) ofStruct(record reflect.Value) (made reflect.Value, isChanged bool) {
 	fields := infoOf(record.Type()).jsonFields
 	for index := range fields {
 		field := &fields[index]
@@ -152,14 +194,16 @@ func correctedStruct(record reflect.Value) (made reflect.Value, isChanged bool) 
 		if !held.CanInterface() { // An unexported embedded struct with a JSON name.
 			held = unrestricted(pointerToCopy(record).Elem().FieldByIndex(field.index))
 		}
-		item, isNew := corrected(held)
+		item, isNew := c.of(held)
 		if !isNew {
 			continue
 		}
+		if writer := lockingWriterOn(record.Type(), field.index); writer != nil {
+			c.problem = fmt.Errorf("%q is left as encoding/json writes it, such as null for a nil slice, "+
+				"since %s beside it has a lock and cannot be copied; use *%[2]s", field.name, writer)
+			continue
+		}
 		if !isChanged {
-			if hasLockingWriter(record.Type()) {
-				return record, false
-			}
 			made, isChanged = reflect.New(record.Type()).Elem(), true
 			made.Set(record)
 		}

@@ -52,6 +52,7 @@ type typeInfo struct {
 	nestedField string // The first of msgpackFields that staysNested.
 	foldedField string // The first that losesCase.
 	hasLock     bool
+	holdsLock   bool
 	hidesBytes  bool
 }
 
@@ -87,7 +88,7 @@ func infoOf(of reflect.Type) *typeInfo {
 		}
 		info.timeIndex = embeddedTime(of, nil)
 		info.binaryIndex, info.hasPrivateData = embeddedBinary(of), hasPrivateData(of)
-		info.hasLock, info.hidesBytes = hasLock(of), hidesBytes(of)
+		info.hasLock, info.holdsLock, info.hidesBytes = hasLock(of), holdsLock(of), hidesBytes(of)
 		info.hiddenFields = hiddenByMarshaler(of, info)
 		hasHidden := len(collectFields(of, "msgpack", nil, []reflect.Type{of})) > len(info.msgpackFields)
 		for field := range of.Fields() {

@@ -127,6 +127,14 @@ func isLostWithoutAddress(of reflect.Type) bool {
 		!implementsByValue[encoding.TextMarshaler, textAppender](of)
 }
 
+// isWrittenByValue reports whether encoding/json finds a type's marshaler without an address.
+func isWrittenByValue(of reflect.Type) bool {
+	if infoOf(of).writesJSON {
+		return implementsByValue[json.Marshaler, jsonMarshalerTo](of)
+	}
+	return implementsByValue[encoding.TextMarshaler, textAppender](of)
+}
+
 type placedType struct {
 	of         reflect.Type
 	hasAddress bool
@@ -139,11 +147,7 @@ func findSkipped(at placedType, seen map[placedType]bool) (skipped []reflect.Typ
 	seen[at] = true
 	of, info := at.of, infoOf(at.of)
 	if info.writesJSON || info.writesText {
-		isCalled := implementsByValue[encoding.TextMarshaler, textAppender](of)
-		if info.writesJSON {
-			isCalled = implementsByValue[json.Marshaler, jsonMarshalerTo](of)
-		}
-		if at.hasAddress || isCalled {
+		if at.hasAddress || isWrittenByValue(of) {
 			return nil
 		}
 		return []reflect.Type{of}

@@ -66,7 +66,7 @@ func correctedTime(value reflect.Value, write func(reflect.Value) (string, error
 	if err != nil || !held.CanInterface() {
 		return value, false
 	}
-	whole, isChanged := corrected(held)
+	whole, isChanged := new(correction).of(held)
 	if !isChanged {
 		return value, false
 	}

@@ -211,12 +211,48 @@ func TestJSONLeavesAWritersOwnFieldsAlone(t *testing.T) {
 	if !hasLock(reflect.TypeFor[struct{ *lockedLabel }]()) {
 		t.Error("an embedded mutex was missed")
 	}
-	// Filling the nil slice would copy the mutex, which another goroutine may hold.
-	holder := &struct {
-		Label lockedLabel
+}
+
+// guardedLabel keeps its mutex in an inner struct.
+type guardedLabel struct{ state struct{ mutex sync.Mutex } }
+
+func (*guardedLabel) MarshalText() ([]byte, error) { return []byte("a"), nil }
+
+// sharedLabel is copied for each call of its marshaler.
+type sharedLabel struct{ Mutex *sync.Mutex }
+
+func (sharedLabel) MarshalText() ([]byte, error) { return []byte("a"), nil }
+
+// Filling a nil slice copies its struct, whose mutex another goroutine may hold.
+func TestJSONWarnsInsteadOfCopyingAWritersMutex(t *testing.T) {
+	type holder[T any] struct {
+		Label T
 		Tags  []string
-	}{}
-	if _, isCopied := corrected(reflect.ValueOf(holder)); isCopied {
-		t.Error("a writer's mutex was copied")
+	}
+	type outer struct {
+		*holder[guardedLabel]
+		More []string
+	}
+	for _, test := range []struct {
+		sent any
+		want string
+	}{
+		{&holder[lockedLabel]{}, `{"Label":null,"Tags":null}`},
+		{&holder[[1]guardedLabel]{}, `{"Label":["a"],"Tags":null}`},
+		{&outer{holder: &holder[guardedLabel]{}}, `{"Label":"a","Tags":null,"More":[]}`},
+		{&outer{holder: &holder[guardedLabel]{Tags: []string{}}}, `{"Label":"a","Tags":[],"More":[]}`},
+		{&holder[*guardedLabel]{Label: &guardedLabel{}}, `{"Label":"a","Tags":[]}`},
+		{&holder[sharedLabel]{}, `{"Label":"a","Tags":[]}`},
+	} {
+		var payload []byte
+		var err error
+		log := logOf(func() { payload, _, err = JSONCodec{}.Encode(test.sent) })
+		isLeft := strings.Contains(test.want, `"Tags":null`)
+		if err != nil || string(payload) != test.want || (log != "") != isLeft {
+			t.Errorf("%T: got %s, %v, %q", test.sent, payload, err, log)
+		}
+		if _, _, err := (JSONCodec{Strict: true}).Encode(test.sent); (err != nil) != isLeft {
+			t.Errorf("%T: a strict codec gives %v", test.sent, err)
+		}
 	}
 }
