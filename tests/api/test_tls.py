@@ -425,6 +425,21 @@ async def test_renewal_that_cannot_be_parsed_is_ignored(place, caplog, old, new)
     assert "keeping the current certificate" in caplog.text
 
 
+@pytest.mark.parametrize("name", ["server.pem", "ca.pem"])
+@pytest.mark.parametrize("kept", [3, 15, 100, -10])
+async def test_a_file_that_is_cut_off_in_its_second_block_is_refused(place, caplog, name, kept):
+    """Without the intermediate or the second CA, some clients could no longer connect."""
+    tls, file = config.parse(place.tls(client_ca=True)).server.tls, place.folder / name
+    first, second = file.read_bytes(), (place.folder / "client.pem").read_bytes()
+    file.write_bytes(b"# Each begins with -----BEGIN CERTIFICATE-----\n" + first + second)
+    certificates = Certificates(tls)
+    file.write_bytes(first + second[:kept])
+    await certificates.refresh()
+    assert "keeping the current certificate" in caplog.text
+    with pytest.raises(config.ConfigError, match="cut off"):
+        config.parse(place.tls(client_ca=True))
+
+
 @pytest.mark.parametrize(
     "key", ["rsa-pss", "ec -pkeyopt ec_paramgen_curve:P-256 -pkeyopt ec_param_enc:explicit"]
 )

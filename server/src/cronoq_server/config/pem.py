@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import errno
 import functools
 import os
 import re
@@ -16,6 +17,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 _BLOCK = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----([^-]*(?:-[^-]+)*)-----END \1-----")
+_BEGINNING = re.compile(rb"^(?:[ \t]|\\[nr])*-----BEGIN [A-Z0-9 ]+-----", re.MULTILINE)
 _BREAKS = re.compile(rb"\s|\\[nr]")
 _LINE = 64
 
@@ -27,11 +29,13 @@ def read_pem(file: str) -> bytes:
     in which of these they accept.
 
     Raises:
-        OSError: The file can't be read.
+        OSError: The file can't be read, or a block is cut off.
     """
     content = Path(file).read_bytes()
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         content = content.decode("utf-16", "replace").encode()
+    if _is_cut_off(content):
+        raise OSError(errno.EINVAL, "a PEM block is cut off or damaged", file)
     lines = []
     for block in _BLOCK.finditer(content):
         label, body = block[1], _BREAKS.sub(b"", block[2])
@@ -42,6 +46,13 @@ def read_pem(file: str) -> bytes:
         lines += [body[at : at + _LINE] for at in range(0, len(body), _LINE)]
         lines.append(b"-----END %s-----" % label)
     return b"".join(line + b"\n" for line in lines)
+
+
+def _is_cut_off(content: bytes) -> bool:
+    """Whether a block begins but does not end, as while the file is being written."""
+    rest = _BLOCK.sub(b"\n", content)
+    last_line = rest.rpartition(b"\n")[2][: len(b"-----BEGIN")]
+    return bool(_BEGINNING.search(rest) or (last_line and b"-----BEGIN".startswith(last_line)))
 
 
 def read_cas(file: str) -> bytes:
