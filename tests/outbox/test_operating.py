@@ -1,6 +1,7 @@
 """Configuration, reload, metrics and `cronoq outbox`."""
 
 import asyncio
+import contextlib
 import math
 
 import pytest
@@ -92,6 +93,19 @@ async def test_a_removed_outbox_keeps_no_row_that_it_has_admitted(shop, monkeypa
         assert edge.server.reload(config.parse(ANY_PORT + POOLS)) == ()
         may_delete.set()
     assert await shop.count() == 0
+
+
+@pytest.mark.parametrize("is_in_batch", [False, True])
+async def test_a_new_address_warns_of_an_unfinished_batch(shop, caplog, is_in_batch):
+    """The successor may relay another database, and so never delete these rows."""
+    async with relaying(POOLS + shop.outbox()) as (edge, _):
+        lock = edge.server.api.outboxes.running["shop"].relay.batch_lock
+        moved = shop.outbox().replace("postgresql://", "postgres://")
+        assert moved != shop.outbox()
+        async with lock if is_in_batch else contextlib.nullcontext():
+            assert edge.server.reload(config.parse(ANY_PORT + POOLS + moved)) == ()
+    actions = [getattr(record, "action", None) for record in caplog.records]
+    assert actions.count("outbox_rows_kept") == is_in_batch
 
 
 async def test_a_removed_outbox_begins_no_batch(shop):

@@ -6,6 +6,7 @@ import time
 from contextlib import closing
 from types import SimpleNamespace
 
+import asyncpg
 import pytest
 
 from cronoq import Client, TaskStatus
@@ -13,6 +14,7 @@ from cronoq_server.config import parse
 from cronoq_server.engine.memory import limits
 from cronoq_server.outbox import database, relay
 from cronoq_server.outbox.claims import Claim
+from cronoq_server.outbox.schema import install_sql
 from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.stores.postgres.hosts import Instance, Location, store_locations
 from tests.api.conftest import serving
@@ -95,6 +97,45 @@ async def test_full_pool_keeps_its_rows_and_their_children(shop, monkeypatch):
         await client.cancel(blocker)
         await shop.drained()
         assert (await task_keys(client))[2:] == [parent, child]
+
+
+@pytest.fixture
+async def depot(shop):
+    """A connection to a second outbox, and the server's table for it."""
+    await shop.admin.execute("CREATE DATABASE depot")
+    db = await asyncpg.connect(shop.url("cronoq").replace("/postgres?", "/depot?"))
+    await db.execute(install_sql(relays=["relay"]))
+    yield db, shop.outbox().replace("/postgres?", "/depot?").replace("'shop'", "'depot'")
+    await db.close()
+    await shop.admin.execute("DROP DATABASE depot WITH (FORCE)")
+
+
+async def test_a_row_waits_for_its_parent_in_another_outbox(shop, depot, monkeypatch):
+    """Also for one that is itself a child. A cycle through both outboxes is refused."""
+    monkeypatch.setattr(relay, "GRACE_S", 0.05)
+    db, outbox = depot
+    await shop.submit(on=db, key="blocker", pool="small")
+    await shop.submit(on=db, key="root", pool="small")
+    await shop.submit(on=db, key="parent", deps=["root"])
+    await shop.submit(key="child", deps=["parent"])
+    await shop.submit(key="a", deps=["b"])
+    await shop.submit(on=db, key="b", deps=["a"])
+    async with relaying(POOLS + shop.outbox() + outbox) as (_, client):
+        await eventually(lambda: db.fetchval("SELECT key FROM cronoq_outbox.refused"))
+        assert await refused(shop) == {"a": "dependency_unknown"}
+        await client.cancel("blocker")
+        await shop.drained()
+        assert await task_keys(client) == ["blocker", "root", "parent", "child"]
+
+
+async def test_a_row_waits_for_an_outbox_that_is_down(shop, monkeypatch):
+    """Its parent may be there."""
+    monkeypatch.setattr(relay, "GRACE_S", 0.05)
+    down = shop.outbox().replace("/postgres?", "/absent?").replace("'shop'", "'down'")
+    await shop.submit(key="child", deps=["parent"])
+    async with relaying(POOLS + shop.outbox() + down):
+        await shop.submit(key="later", resources={"typo": 1})
+        assert await eventually(lambda: refused(shop)) == {"later": "resource_unknown"}
 
 
 async def test_far_future_rows_without_room_let_others_pass(shop, monkeypatch):

@@ -13,7 +13,7 @@ from cronoq_server.outbox.claims import Claim
 from cronoq_server.outbox.database import Database, Entry
 from cronoq_server.outbox.errors import OutboxError
 from cronoq_server.outbox.pins import Pin
-from cronoq_server.outbox.relay import Admission, Relay
+from cronoq_server.outbox.relay import Admission, Elsewhere, Relay
 from cronoq_server.safe_logger import SafeLogger
 
 LOOKUP_TIMEOUT_S: Final = 2.0
@@ -33,10 +33,12 @@ class _SharedQuery:
 class Outbox:
     """A running relay, and a second connection for look-ups by key."""
 
-    def __init__(self, config: OutboxConfig, admission: Admission, claim: Claim) -> None:
+    def __init__(
+        self, config: OutboxConfig, admission: Admission, claim: Claim, elsewhere: Elsewhere
+    ) -> None:
         self.config = config
         self.is_stopped = False
-        self.relay = Relay(config, admission, claim)
+        self.relay = Relay(config, admission, claim, elsewhere)
         self.database = Database(config.database(), LOOKUP_TIMEOUT_S)
         self._tasks: set[asyncio.Task[Any]] = {asyncio.create_task(self.relay.run())}
         self._wanted: set[str] = set()
@@ -161,14 +163,36 @@ class Outboxes:
         # Cancels and erasures take only the successor's lock, so they would not hold this one up.
         databases = {outbox.config.database() for outbox in self.running.values()}
         for outbox in self._ending:
-            if outbox.config.name in self.running or outbox.config.database() in databases:
+            if outbox.config.database() in databases:
+                outbox.stop()
+            elif outbox.config.name in self.running and not outbox.is_stopped:
+                # The new address may lead to the same database, or to another.
+                outbox.relay.abandon_batch()
                 outbox.stop()
         self._ending = [outbox for outbox in self._ending if not outbox.is_stopped]
 
     def _start(self, config: OutboxConfig, claimant: int) -> Outbox:
         claim = Claim(config.name, claimant, self._store_created)
         claim.pin = self._pins.setdefault((config, self._store_created), claim.pin)
-        return Outbox(config, self._admission, claim)
+        return Outbox(config, self._admission, claim, self.coming_elsewhere)
+
+    async def coming_elsewhere(self, name: str, keys: Collection[str]) -> dict[str, int]:
+        """The keys that may wait in other outboxes, each with the time after which it counts.
+
+        A deferred row counts only for rows written after it, or a cycle would wait forever. An
+        outbox that gives no answer may have any key.
+        """
+        others = [outbox for outbox in self.running.values() if outbox.config.name != name]
+        answers = await asyncio.gather(*(outbox.find(keys) for outbox in others))
+        coming: dict[str, int] = {}
+        for outbox, entries in zip(others, answers, strict=True):
+            if entries is None:
+                return dict.fromkeys(keys, -1)
+            for entry in entries:
+                if not entry.reason:
+                    after = entry.written_at if outbox.relay.is_deferred(entry.id) else -1
+                    coming[entry.key] = min(after, coming.get(entry.key, after))
+        return coming
 
     @asynccontextmanager
     async def leading(self, claimant: int, store_created: str) -> AsyncIterator[None]:

@@ -17,7 +17,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, NoReturn, Protocol
 
@@ -139,6 +139,10 @@ class _Queue:
     last_wait: tuple[str, str] | None = None
 
 
+type Elsewhere = Callable[[str, Collection[str]], Awaitable[Mapping[str, int]]]
+"""Asks the outboxes other than the named one; see `Outboxes.coming_elsewhere`."""
+
+
 class Relay:
     """The loop of one outbox.
 
@@ -151,8 +155,15 @@ class Relay:
         claim: Keeps other clusters away.
     """
 
-    def __init__(self, config: OutboxConfig, admission: Admission, claim: Claim) -> None:
+    def __init__(
+        self,
+        config: OutboxConfig,
+        admission: Admission,
+        claim: Claim,
+        elsewhere: Elsewhere | None = None,
+    ) -> None:
         self.claim = claim
+        self._elsewhere = elsewhere
         self.error = ""
         self.oldest_s = 0.0
         self.refused = 0
@@ -180,6 +191,10 @@ class Relay:
     def has_confirmed(self) -> bool:
         """Whether a synchronous standby is known to have the changes of former leaders."""
         return self._database.has_confirmed
+
+    def is_deferred(self, row_id: int) -> bool:
+        """Whether a row has been passed over, as for an unknown dependency."""
+        return any(row_id in queue.deferred for queue in self._queues.values())
 
     def wait_reasons(self) -> dict[str, str]:
         """By key, why one row of each pool had to wait; the row may have gone since."""
@@ -215,7 +230,15 @@ class Relay:
                 await self._delete_admitted()
                 if not self._database.is_store_behind:
                     return
-        text = "was removed, but may keep rows whose tasks were admitted"
+        self._warn_of_kept_rows()
+
+    def abandon_batch(self) -> None:
+        """Logs that rows may be left, if it is stopped now."""
+        if self.batch_lock.locked() or self._admitted or self._database.is_store_behind:
+            self._warn_of_kept_rows()
+
+    def _warn_of_kept_rows(self) -> None:
+        text = "was removed or has a new address; the old one may keep rows of admitted tasks"
         self._log(logging.WARNING, "outbox_rows_kept", text)
 
     async def _keep_claim(self) -> NoReturn:
@@ -447,9 +470,11 @@ class Relay:
         entries = await self._database.find(parents) if parents else []
         waiting = {entry.key: entry.id for entry in reversed(entries) if not entry.reason}
         now, refused = time.monotonic(), []
-        for row, (refusal, keys, _) in rejected:
+        for row, (_, keys, _) in rejected:
             if any(self._may_come(waiting[key], row) for key in keys if key in waiting):
                 queue.deferred[row.id] = now
+        await self._wait_for_other_outboxes(queue, rejected, now)
+        for row, (refusal, _, _) in rejected:
             since = queue.deferred.setdefault(row.id, now)
             is_retried = refusal.reason in _UNKNOWN and now - since <= GRACE_S
             if not is_retried and refusal.reason not in _FULL:
@@ -464,10 +489,25 @@ class Relay:
             self._log(logging.WARNING, "outbox_rows_refused", text)
         return {row.id for row, _ in refused}
 
+    async def _wait_for_other_outboxes(
+        self, queue: _Queue, rejected: list[tuple[Row, Rejection]], now: float
+    ) -> None:
+        """Renews the grace of rows whose parents wait there. It asks late, as they may be slow."""
+        late = [
+            (row, rejection.parents)
+            for row, rejection in rejected
+            if rejection.parents and now - queue.deferred.get(row.id, now) > GRACE_S / 2
+        ]
+        if not late or self._elsewhere is None:
+            return
+        coming = await self._elsewhere(self._config.name, {key for _, keys in late for key in keys})
+        for row, keys in late:
+            if any(coming[key] < row.written_at for key in keys if key in coming):
+                queue.deferred[row.id] = now
+
     def _may_come(self, parent_id: int, child: Row) -> bool:
         """A later parent that is itself deferred does not count, or a cycle would wait forever."""
-        queues = self._queues.values()
-        return parent_id < child.id or not any(parent_id in queue.deferred for queue in queues)
+        return parent_id < child.id or not self.is_deferred(parent_id)
 
     def _note_down(self, error: Exception) -> None:
         defect = None if isinstance(error, OutboxError) else error
