@@ -4,7 +4,7 @@ import asyncio
 import random
 import sqlite3
 import threading
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from types import SimpleNamespace
 
@@ -236,6 +236,22 @@ async def test_durable_writes_to_the_file_survive_a_power_loss(tmp_path, monkeyp
     await rows.scrub()
     normal, extra = 1, 3
     assert levels == [normal, extra, extra]
+
+
+@pytest.mark.parametrize(
+    ("change", "kept"),
+    [("content = CAST(content AS TEXT)", b"\x80"), ("content = 7", b"7"), ("stamp = 'a'", b"\x80")],
+)
+async def test_a_value_of_another_type_is_read_and_replaced(tmp_path, change, kept):
+    """Text in place of bytes would end the server, at each start."""
+    rows, key = SqliteRows(tmp_path / "q.db"), Key("errors", 60, 0)
+    await rows.save([Change(Row(key, 1, b"\x80"), 0)])
+    with closing(sqlite3.connect(tmp_path / "q.db-figures", autocommit=True)) as db:
+        db.execute(f"UPDATE figures SET {change}")
+    (row,) = await rows.read(key, 60, 1)
+    assert (row.content, type(row.stamp)) == (kept, int)
+    await rows.save([Change(Row(key, 2, b""), row.stamp)])
+    assert await rows.read(key, 60, 1) == [Row(key, 2, b"")]
 
 
 async def test_a_damaged_schema_is_an_outage(tmp_path):

@@ -31,13 +31,15 @@ CREATE TABLE IF NOT EXISTS figures (
     stamp INTEGER NOT NULL, content BLOB NOT NULL, PRIMARY KEY (part, span, start)
 )
 """
-_READ: Final = """
-SELECT start, stamp, content FROM figures
+# SQLite stores a type with each value, which a flipped bit or a manual edit can change.
+_STAMP: Final = "CAST(ifnull(stamp, 0) AS INTEGER)"
+_READ: Final = f"""
+SELECT CAST(start AS INTEGER), {_STAMP}, CAST(ifnull(content, '') AS BLOB) FROM figures
 WHERE part = ? AND span = ? AND start >= ? AND start < ? ORDER BY start LIMIT ?
 """
-_SAVE: Final = """
+_SAVE: Final = f"""
 INSERT INTO figures VALUES (?, ?, ?, ?, ?) ON CONFLICT (part, span, start)
-DO UPDATE SET stamp = excluded.stamp, content = excluded.content WHERE stamp = ?
+DO UPDATE SET stamp = excluded.stamp, content = excluded.content WHERE {_STAMP} = ?
 """
 _PRUNE: Final = "DELETE FROM figures WHERE span = ? AND start < ?"
 
