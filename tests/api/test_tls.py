@@ -426,18 +426,28 @@ async def test_renewal_that_cannot_be_parsed_is_ignored(place, caplog, old, new)
 
 
 @pytest.mark.parametrize("name", ["server.pem", "ca.pem"])
-@pytest.mark.parametrize("kept", [3, 15, 100, -10])
+@pytest.mark.parametrize("kept", [7, 15, 100, -10])
 async def test_a_file_that_is_cut_off_in_its_second_block_is_refused(place, caplog, name, kept):
     """Without the intermediate or the second CA, some clients could no longer connect."""
     tls, file = config.parse(place.tls(client_ca=True)).server.tls, place.folder / name
     first, second = file.read_bytes(), (place.folder / "client.pem").read_bytes()
-    file.write_bytes(b"# Each begins with -----BEGIN CERTIFICATE-----\n" + first + second)
+    file.write_bytes(b"# Each begins with -----BEGIN CERTIFICATE-----\n" + first + b"---")
     certificates = Certificates(tls)
     file.write_bytes(first + second[:kept])
     await certificates.refresh()
     assert "keeping the current certificate" in caplog.text
     with pytest.raises(config.ConfigError, match="cut off"):
         config.parse(place.tls(client_ca=True))
+
+
+def test_a_damaged_system_bundle_keeps_its_other_cas(place, monkeypatch) -> None:
+    """Without any, gRPC would trust a bundle of its own."""
+    whole = (place.folder / "ca.pem").read_bytes()
+    (place.folder / "bundle.pem").write_bytes(whole + whole[:100])
+    monkeypatch.setenv("SSL_CERT_FILE", str(place.folder / "bundle.pem"))
+    monkeypatch.setenv("SSL_CERT_DIR", str(place.folder))
+    monkeypatch.delenv("GRPC_DEFAULT_SSL_ROOTS_FILE_PATH", raising=False)
+    assert config.system_cas() == whole
 
 
 @pytest.mark.parametrize(

@@ -17,24 +17,24 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 _BLOCK = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----([^-]*(?:-[^-]+)*)-----END \1-----")
-_BEGINNING = re.compile(rb"^(?:[ \t]|\\[nr])*-----BEGIN [A-Z0-9 ]+-----", re.MULTILINE)
+_BEGINNING = re.compile(rb"(?m)^(?:[ \t]|\\[nr]|\xef\xbb\xbf)*-----BEGIN [A-Z0-9 ]+-----")
 _BREAKS = re.compile(rb"\s|\\[nr]")
 _LINE = 64
 
 
-def read_pem(file: str) -> bytes:
+def read_pem(file: str, *, may_be_cut: bool = False) -> bytes:
     """The PEM blocks of a file in canonical form; empty if it has none.
 
     Editors add byte order marks, and secret stores drop or escape line breaks. TLS libraries differ
     in which of these they accept.
 
     Raises:
-        OSError: The file can't be read, or a block is cut off.
+        OSError: The file can't be read, or a block is cut off and not `may_be_cut`.
     """
     content = Path(file).read_bytes()
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         content = content.decode("utf-16", "replace").encode()
-    if _is_cut_off(content):
+    if not may_be_cut and _is_cut_off(content):
         raise OSError(errno.EINVAL, "a PEM block is cut off or damaged", file)
     lines = []
     for block in _BLOCK.finditer(content):
@@ -52,7 +52,8 @@ def _is_cut_off(content: bytes) -> bool:
     """Whether a block begins but does not end, as while the file is being written."""
     rest = _BLOCK.sub(b"\n", content)
     last_line = rest.rpartition(b"\n")[2][: len(b"-----BEGIN")]
-    return bool(_BEGINNING.search(rest) or (last_line and b"-----BEGIN".startswith(last_line)))
+    has_cut_line = last_line.startswith(b"-----B") and b"-----BEGIN".startswith(last_line)
+    return has_cut_line or bool(_BEGINNING.search(rest))
 
 
 def read_cas(file: str) -> bytes:
@@ -94,7 +95,7 @@ def system_cas() -> bytes | None:
     found = []
     for file in files:
         with suppress(OSError):
-            found.append(read_pem(str(file)))
+            found.append(read_pem(str(file), may_be_cut=True))
     return _current_first(b"".join(found)) or None
 
 
