@@ -12,7 +12,7 @@ import pytest
 from cronoq import Client, TaskStatus
 from cronoq_server.config import parse
 from cronoq_server.engine.memory import limits
-from cronoq_server.outbox import database, relay
+from cronoq_server.outbox import database, registry, relay
 from cronoq_server.outbox.claims import Claim
 from cronoq_server.outbox.schema import install_sql
 from cronoq_server.runtime.manual_clock import ManualClock
@@ -126,6 +126,21 @@ async def test_a_row_waits_for_its_parent_in_another_outbox(shop, depot, monkeyp
         await client.cancel("blocker")
         await shop.drained()
         assert await task_keys(client) == ["blocker", "root", "parent", "child"]
+
+
+async def test_a_parent_may_be_admitted_during_the_search_for_it(shop, monkeypatch):
+    """It is then in no outbox, although the child's last try has not found its task."""
+
+    async def admit_parent(*_):
+        await client.submit("job", key="parent")
+        return {}
+
+    monkeypatch.setattr(relay, "GRACE_S", 0)
+    monkeypatch.setattr(registry.Outboxes, "coming_elsewhere", admit_parent)
+    async with relaying(POOLS + shop.outbox()) as (_, client):
+        await shop.submit(key="child", deps=["parent"])
+        await shop.drained()
+        assert await task_keys(client) == ["parent", "child"]
 
 
 async def test_a_row_waits_for_an_outbox_that_is_down(shop, monkeypatch):

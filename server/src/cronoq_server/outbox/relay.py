@@ -136,6 +136,7 @@ class _Queue:
     gaps: Gaps = field(default_factory=Gaps)
     list_at: float = 0.0
     list_took: Duration = 0
+    orphans: set[int] = field(default_factory=set)  # deferred rows with no parent in another outbox
     last_wait: tuple[str, str] | None = None
 
 
@@ -315,6 +316,7 @@ class Relay:
             queue.is_empty = names not in found
             if queue.is_empty:
                 queue.deferred.clear()
+                queue.orphans.clear()
                 queue.last_wait = None
                 queue.listing = Listing()
                 queue.is_skipping, queue.rewind_at = False, 0.0
@@ -423,6 +425,7 @@ class Relay:
         if queue.deferred:
             for id_ in gone:
                 queue.deferred.pop(id_, None)
+            queue.orphans -= gone
         deferred = {row.id for row, _ in others} - refused
         if waiting := full or [row for row, _ in others if row.id in deferred]:
             queue.last_wait = (waiting[0].key, rejected[waiting[0].id].refusal.message)
@@ -473,10 +476,10 @@ class Relay:
         for row, (_, keys, _) in rejected:
             if any(self._may_come(waiting[key], row) for key in keys if key in waiting):
                 queue.deferred[row.id] = now
-        await self._wait_for_other_outboxes(queue, rejected, now)
+        missed = await self._wait_for_other_outboxes(queue, rejected, now)
         for row, (refusal, _, _) in rejected:
             since = queue.deferred.setdefault(row.id, now)
-            is_retried = refusal.reason in _UNKNOWN and now - since <= GRACE_S
+            is_retried = refusal.reason in _UNKNOWN and (now - since <= GRACE_S or row.id in missed)
             if not is_retried and refusal.reason not in _FULL:
                 refused.append((row, refusal))
         if refused:
@@ -491,19 +494,29 @@ class Relay:
 
     async def _wait_for_other_outboxes(
         self, queue: _Queue, rejected: list[tuple[Row, Rejection]], now: float
-    ) -> None:
-        """Renews the grace of rows whose parents wait there. It asks late, as they may be slow."""
+    ) -> set[int]:
+        """Renews the grace of rows whose parents wait there. It asks late, as they may be slow.
+
+        Returns the rows that need one more try: a parent that is not found may just have been
+        admitted.
+        """
         late = [
             (row, rejection.parents)
             for row, rejection in rejected
             if rejection.parents and now - queue.deferred.get(row.id, now) > GRACE_S / 2
         ]
         if not late or self._elsewhere is None:
-            return
+            return set()
         coming = await self._elsewhere(self._config.name, {key for _, keys in late for key in keys})
+        missed = set()
         for row, keys in late:
             if any(coming[key] < row.written_at for key in keys if key in coming):
                 queue.deferred[row.id] = now
+                queue.orphans.discard(row.id)
+            elif row.id not in queue.orphans:
+                missed.add(row.id)
+        queue.orphans |= missed
+        return missed
 
     def _may_come(self, parent_id: int, child: Row) -> bool:
         """A later parent that is itself deferred does not count, or a cycle would wait forever."""
