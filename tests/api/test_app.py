@@ -8,6 +8,7 @@ from collections.abc import Awaitable
 from typing import Any
 
 import grpc
+import msgspec
 import pytest
 
 from cronoq_server import app, process_memory
@@ -15,9 +16,10 @@ from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.services.history import History
 from cronoq_server.app import Server
 from cronoq_server.config import Address, Config, ServerConfig
+from cronoq_server.engine import TaskSpec
 from cronoq_server.runtime import memory_watch
 from cronoq_server.runtime.manual_clock import ManualClock
-from cronoq_server.stores import StoreSettings, open_store
+from cronoq_server.stores import StoreSettings, codec, open_store
 from cronoq_server.stores.base import Unavailable
 from cronoq_server.testing.faults import Fault, FaultyStore
 from tests.api.conftest import Edge, reason_of, serving
@@ -101,6 +103,16 @@ async def test_fenced_leader_stands_by() -> None:
             if caught.value.trailing_metadata():
                 assert reason_of(caught.value)[0] == "NOT_LEADER"
                 break
+
+
+async def test_a_former_leader_keeps_no_spec() -> None:
+    """The cache would fill a little more with each failover."""
+    blob = msgspec.msgpack.encode(TaskSpec("default", "job"))
+    async with serving() as edge:
+        cached = codec.read_spec(blob, None)
+        assert codec.read_spec(blob, None) is cached
+        await edge.server.stand_by()
+        assert codec.read_spec(blob, None) is not cached
 
 
 @pytest.mark.usefixtures("production_gc")

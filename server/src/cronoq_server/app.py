@@ -92,6 +92,7 @@ from cronoq_server.runtime.scaler import import_http_client
 from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores import open_store
 from cronoq_server.stores.base import FileStore, Leadership, Store, StoreError
+from cronoq_server.stores.codec import forget_specs
 from cronoq_server.stores.forks import lineage_of, warn_of_unsigned_ids
 from cronoq_server.telemetry import configure
 
@@ -476,6 +477,7 @@ class Server:
         self.api.submit_streams.end_all()
         await self._listener.stand_by()
         self.metrics.stand_by()
+        forget_specs()
         unfreeze_gc()
 
     def _engine(self, leadership: Leadership) -> Engine:

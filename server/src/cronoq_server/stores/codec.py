@@ -277,6 +277,11 @@ def read_spec(blob: bytes, payload: bytes | None, key: str | None = None) -> Tas
     return spec
 
 
+def forget_specs() -> None:
+    """Empties the cache of `read_spec`, which would otherwise grow with each recovery."""
+    _seen.clear()
+
+
 def read_record(record: bytes) -> tuple[str, bytes]:
     """The key and the spec blob of a member of a mixed group; no blob if it is damaged."""
     key, _, blob = record.partition(b"\0")
