@@ -4,6 +4,7 @@ import asyncio
 import random
 import time
 from contextlib import closing
+from functools import partial
 from types import SimpleNamespace
 
 import asyncpg
@@ -111,21 +112,70 @@ async def depot(shop):
 
 
 async def test_a_row_waits_for_its_parent_in_another_outbox(shop, depot, monkeypatch):
-    """Also for one that is itself a child. A cycle through both outboxes is refused."""
+    """Also for one that is later, and itself a child. A cycle through both outboxes is refused."""
     monkeypatch.setattr(relay, "GRACE_S", 0.05)
+    monkeypatch.setattr(relay, "SEARCH_PAUSE_S", 0)
     db, outbox = depot
+    await shop.submit(key="grandchild", deps=["child"])
+    await shop.submit(key="child", deps=["parent"])
+    await shop.submit(on=db, key="parent", deps=["root"])
     await shop.submit(on=db, key="blocker", pool="small")
     await shop.submit(on=db, key="root", pool="small")
-    await shop.submit(on=db, key="parent", deps=["root"])
-    await shop.submit(key="child", deps=["parent"])
     await shop.submit(key="a", deps=["b"])
     await shop.submit(on=db, key="b", deps=["a"])
     async with relaying(POOLS + shop.outbox() + outbox) as (_, client):
-        await eventually(lambda: db.fetchval("SELECT key FROM cronoq_outbox.refused"))
-        assert await refused(shop) == {"a": "dependency_unknown"}
+        assert await eventually(lambda: db.fetchval("SELECT key FROM cronoq_outbox.refused")) == "b"
+        assert await eventually(lambda: refused(shop)) == {"a": "dependency_unknown"}
         await client.cancel("blocker")
         await shop.drained()
-        assert await task_keys(client) == ["blocker", "root", "parent", "child"]
+        assert await task_keys(client) == ["blocker", "root", "parent", "child", "grandchild"]
+
+
+@pytest.mark.parametrize("seed", range(2))
+async def test_only_rows_whose_parents_cannot_come_are_refused(shop, depot, monkeypatch, seed):
+    """Random dependencies and sequences in two outboxes, with batches that split the sequences."""
+    monkeypatch.setattr(relay, "GRACE_S", 0)
+    monkeypatch.setattr(relay, "SEARCH_PAUSE_S", 0)
+    monkeypatch.setattr(relay, "BATCH_MAX", 3)
+    rng, (db, outbox) = random.Random(seed), depot
+    keys, parents, awaited, tails = [f"k{n}" for n in range(16)], {}, {}, {}
+    for key in keys:
+        on, name = rng.choice([(shop.app, "a"), (shop.app, None), (db, "b"), (db, None)])
+        parents[key] = set(rng.sample([*keys, "unknown"], rng.randrange(2))) - {key}
+        awaited[key] = parents[key] | tails.get(name, set())
+        if name:
+            tails[name] = tails.get(name, set()) | {key}
+        await shop.submit(on=on, key=key, deps=sorted(parents[key]), sequence=name)
+    async with relaying(shop.outbox() + outbox) as (_, client):
+        await shop.drained()
+        await eventually(lambda: db.fetchval("SELECT count(*) = 0 FROM cronoq_outbox.tasks"))
+        admitted = set(await task_keys(client))
+    for _ in keys:
+        for some in awaited.values():
+            some.update(*(awaited.get(key, ()) for key in list(some)))
+    cyclic = {key for key in keys if key in awaited[key]}
+    for key in set(keys) - admitted:
+        is_in_cycle = awaited[key] & cyclic and any(key in awaited[other] for other in cyclic)
+        assert parents[key] - admitted or is_in_cycle, key
+
+
+async def test_a_search_without_an_answer_is_repeated_within_the_same_grace(shop, monkeypatch):
+    """A distant outbox answers in time only over an open connection."""
+    searches = []
+
+    async def answer_the_second(outboxes, name, _):
+        (queue,) = outboxes.running[name].relay._queues.values()
+        searches.append(dict(queue.deferred))
+        return set() if len(searches) > 1 else None
+
+    monkeypatch.setattr(relay, "GRACE_S", 0)
+    monkeypatch.setattr(relay, "SEARCH_PAUSE_S", 0)
+    monkeypatch.setattr(registry.Outboxes, "waiting_elsewhere", answer_the_second)
+    await shop.submit(key="child", deps=["parent"])
+    async with relaying(POOLS + shop.outbox()):
+        assert await eventually(lambda: refused(shop)) == {"child": "dependency_unknown"}
+    first, second = searches
+    assert first == second
 
 
 async def test_a_parent_may_be_admitted_during_the_search_for_it(shop, monkeypatch):
@@ -133,10 +183,10 @@ async def test_a_parent_may_be_admitted_during_the_search_for_it(shop, monkeypat
 
     async def admit_parent(*_):
         await client.submit("job", key="parent")
-        return {}
+        return set()
 
     monkeypatch.setattr(relay, "GRACE_S", 0)
-    monkeypatch.setattr(registry.Outboxes, "coming_elsewhere", admit_parent)
+    monkeypatch.setattr(registry.Outboxes, "waiting_elsewhere", admit_parent)
     async with relaying(POOLS + shop.outbox()) as (_, client):
         await shop.submit(key="child", deps=["parent"])
         await shop.drained()
@@ -145,12 +195,18 @@ async def test_a_parent_may_be_admitted_during_the_search_for_it(shop, monkeypat
 
 async def test_a_row_waits_for_an_outbox_that_is_down(shop, monkeypatch):
     """Its parent may be there."""
+
+    async def has_refused(count):
+        return len(await refused(shop)) >= count
+
     monkeypatch.setattr(relay, "GRACE_S", 0.05)
     down = shop.outbox().replace("/postgres?", "/absent?").replace("'shop'", "'down'")
     await shop.submit(key="child", deps=["parent"])
     async with relaying(POOLS + shop.outbox() + down):
-        await shop.submit(key="later", resources={"typo": 1})
-        assert await eventually(lambda: refused(shop)) == {"later": "resource_unknown"}
+        for count in range(1, 4):  # The child is tried again beside each.
+            await shop.submit(resources={"typo": 1})
+            await eventually(partial(has_refused, count))
+        assert set((await refused(shop)).values()) == {"resource_unknown"}
 
 
 async def test_far_future_rows_without_room_let_others_pass(shop, monkeypatch):

@@ -169,12 +169,12 @@ INSERT INTO cronoq_outbox.refused
 SELECT moved.*, ($3::text[])[n], ($4::text[])[n]
 FROM moved, array_position($2::text[], {_NAME}) n
 """
-_FIND: Final = f"""
+_FIND: Final = """
 SELECT found.* FROM unnest($1::text[]) wanted, LATERAL (
-  (SELECT DISTINCT ON (tenant, pool) key, tx, id, pool, tenant, '', '', {_WRITTEN_AT}
+  (SELECT DISTINCT ON (tenant, pool) key, tx, id, pool, tenant, '', ''
    FROM cronoq_outbox.tasks WHERE key = wanted ORDER BY tenant, pool, id)
   UNION ALL
-  (SELECT DISTINCT ON (tenant, pool) key, tx, id, pool, tenant, reason, message, 0
+  (SELECT DISTINCT ON (tenant, pool) key, tx, id, pool, tenant, reason, message
    FROM cronoq_outbox.refused WHERE key = wanted ORDER BY tenant, pool, id DESC)
 ) found ORDER BY id
 """
@@ -294,7 +294,6 @@ class Entry(NamedTuple):
     tenant: str
     reason: str
     message: str
-    written_at: int = 0  # Only while it waits.
 
 
 class Database:
@@ -585,7 +584,7 @@ class Database:
     async def newest_refused(self, limit: int, pools: Sequence[str] | None = None) -> list[Entry]:
         """Refused rows, newest first."""
         await self._run(check_refused)
-        columns = "key, tx, id, pool, tenant, reason, message"
+        columns = ", ".join(Entry._fields)
         query = f"SELECT {columns} FROM cronoq_outbox.refused WHERE {_IN_POOLS}"
         records = await self._fetch(
             f"{query} ORDER BY refused_at DESC, id DESC LIMIT $2", pools, limit

@@ -12,8 +12,9 @@ from cronoq_server.config import OutboxConfig
 from cronoq_server.outbox.claims import Claim
 from cronoq_server.outbox.database import Database, Entry
 from cronoq_server.outbox.errors import OutboxError
+from cronoq_server.outbox.parents import Neighbours
 from cronoq_server.outbox.pins import Pin
-from cronoq_server.outbox.relay import Admission, Elsewhere, Relay
+from cronoq_server.outbox.relay import Admission, Relay
 from cronoq_server.safe_logger import SafeLogger
 
 LOOKUP_TIMEOUT_S: Final = 2.0
@@ -34,11 +35,11 @@ class Outbox:
     """A running relay, and a second connection for look-ups by key."""
 
     def __init__(
-        self, config: OutboxConfig, admission: Admission, claim: Claim, elsewhere: Elsewhere
+        self, config: OutboxConfig, admission: Admission, claim: Claim, neighbours: Neighbours
     ) -> None:
         self.config = config
         self.is_stopped = False
-        self.relay = Relay(config, admission, claim, elsewhere)
+        self.relay = Relay(config, admission, claim, neighbours)
         self.database = Database(config.database(), LOOKUP_TIMEOUT_S)
         self._tasks: set[asyncio.Task[Any]] = {asyncio.create_task(self.relay.run())}
         self._wanted: set[str] = set()
@@ -174,25 +175,19 @@ class Outboxes:
     def _start(self, config: OutboxConfig, claimant: int) -> Outbox:
         claim = Claim(config.name, claimant, self._store_created)
         claim.pin = self._pins.setdefault((config, self._store_created), claim.pin)
-        return Outbox(config, self._admission, claim, self.coming_elsewhere)
+        return Outbox(config, self._admission, claim, self)
 
-    async def coming_elsewhere(self, name: str, keys: Collection[str]) -> dict[str, int]:
-        """The keys that may wait in other outboxes, each with the time after which it counts.
-
-        A deferred row counts only for rows written after it, or a cycle would wait forever. An
-        outbox that gives no answer may have any key.
-        """
+    async def waiting_elsewhere(self, name: str, keys: Collection[str]) -> set[str] | None:
+        """See `Neighbours.waiting_elsewhere`."""
         others = [outbox for outbox in self.running.values() if outbox.config.name != name]
         answers = await asyncio.gather(*(outbox.find(keys) for outbox in others))
-        coming: dict[str, int] = {}
-        for outbox, entries in zip(others, answers, strict=True):
-            if entries is None:
-                return dict.fromkeys(keys, -1)
-            for entry in entries:
-                if not entry.reason:
-                    after = entry.written_at if outbox.relay.is_deferred(entry.id) else -1
-                    coming[entry.key] = min(after, coming.get(entry.key, after))
-        return coming
+        if None in answers:
+            return None
+        return {entry.key for entries in answers for entry in entries or () if not entry.reason}
+
+    def awaited_by(self, key: str) -> Collection[str]:
+        """See `Neighbours.awaited_by`."""
+        return [one for other in self.running.values() for one in other.relay.awaited_by(key)]
 
     @asynccontextmanager
     async def leading(self, claimant: int, store_created: str) -> AsyncIterator[None]:

@@ -17,7 +17,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, NoReturn, Protocol
 
@@ -27,6 +27,7 @@ from cronoq_server.outbox.claims import RENEW_EVERY_S, Claim
 from cronoq_server.outbox.database import Database, Head, Position, Row
 from cronoq_server.outbox.errors import InUse, OutboxError
 from cronoq_server.outbox.gaps import Gaps, may_hold
+from cronoq_server.outbox.parents import Awaited, Neighbours, in_cycles
 from cronoq_server.outbox.sequences import Listing, Name, count_until_repeat, sequences_of
 from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.runtime.refusals import Refused
@@ -44,6 +45,8 @@ DEFERRED_ROW_S: Final = 0.002
 """Each deferred row delays its pool's next rewind by this, which bounds the cost of retries."""
 LATE_CHECK_ROW_S: Final = 0.00005
 """Meanwhile, each adds this to the time between two checks for late commits."""
+SEARCH_PAUSE_S: Final = 5.0
+"""After a search for parents without an answer. The next one still finds its connection open."""
 GRACE_S: Final = 60.0
 """How long a row with an unknown pool, resource or dependency is retried."""
 COUNT_EVERY_S: Final = 5.0
@@ -136,12 +139,9 @@ class _Queue:
     gaps: Gaps = field(default_factory=Gaps)
     list_at: float = 0.0
     list_took: Duration = 0
-    orphans: set[int] = field(default_factory=set)  # deferred rows with no parent in another outbox
+    orphans: set[int] = field(default_factory=set)  # deferred rows whose parents cannot come
+    awaited: Awaited = field(default_factory=Awaited)
     last_wait: tuple[str, str] | None = None
-
-
-type Elsewhere = Callable[[str, Collection[str]], Awaitable[Mapping[str, int]]]
-"""Asks the outboxes other than the named one; see `Outboxes.coming_elsewhere`."""
 
 
 class Relay:
@@ -161,10 +161,10 @@ class Relay:
         config: OutboxConfig,
         admission: Admission,
         claim: Claim,
-        elsewhere: Elsewhere | None = None,
+        neighbours: Neighbours | None = None,
     ) -> None:
         self.claim = claim
-        self._elsewhere = elsewhere
+        self._neighbours = neighbours
         self.error = ""
         self.oldest_s = 0.0
         self.refused = 0
@@ -176,7 +176,7 @@ class Relay:
         self._queues: dict[tuple[str, ...], _Queue] = {}
         self._admitted: list[Row] = []
         self._remaining: set[str] | None = None  # see `may_remain`; None = unknown
-        self._scan_at = self._count_at = 0.0
+        self._scan_at = self._count_at = self._search_at = 0.0
         self._scan_took = 0
         self._woken = asyncio.Event()
 
@@ -193,9 +193,9 @@ class Relay:
         """Whether a synchronous standby is known to have the changes of former leaders."""
         return self._database.has_confirmed
 
-    def is_deferred(self, row_id: int) -> bool:
-        """Whether a row has been passed over, as for an unknown dependency."""
-        return any(row_id in queue.deferred for queue in self._queues.values())
+    def awaited_by(self, key: str) -> list[str]:
+        """See `Neighbours.awaited_by`."""
+        return [one for queue in self._queues.values() for one in queue.awaited.by(key)]
 
     def wait_reasons(self) -> dict[str, str]:
         """By key, why one row of each pool had to wait; the row may have gone since."""
@@ -317,6 +317,7 @@ class Relay:
             if queue.is_empty:
                 queue.deferred.clear()
                 queue.orphans.clear()
+                queue.awaited.clear()
                 queue.last_wait = None
                 queue.listing = Listing()
                 queue.is_skipping, queue.rewind_at = False, 0.0
@@ -429,6 +430,9 @@ class Relay:
         deferred = {row.id for row, _ in others} - refused
         if waiting := full or [row for row, _ in others if row.id in deferred]:
             queue.last_wait = (waiting[0].key, rejected[waiting[0].id].refusal.message)
+        if deferred or queue.awaited:
+            parents = {id_: rejected[id_].parents for id_ in deferred}
+            queue.awaited.note(rows, names, parents, gone.union(row.id for row in full))
         now, pause_s, again = time.monotonic(), min(self._config.poll_s, RECONNECT_S), []
         for row in rows:
             if row.id in gone:
@@ -476,10 +480,11 @@ class Relay:
         for row, (_, keys, _) in rejected:
             if any(self._may_come(waiting[key], row) for key in keys if key in waiting):
                 queue.deferred[row.id] = now
-        missed = await self._wait_for_other_outboxes(queue, rejected, now)
+                queue.orphans.discard(row.id)
+        spared = await self._search_parents(queue, rejected, waiting, now)
         for row, (refusal, _, _) in rejected:
             since = queue.deferred.setdefault(row.id, now)
-            is_retried = refusal.reason in _UNKNOWN and (now - since <= GRACE_S or row.id in missed)
+            is_retried = refusal.reason in _UNKNOWN and (now - since <= GRACE_S or row.id in spared)
             if not is_retried and refusal.reason not in _FULL:
                 refused.append((row, refusal))
         if refused:
@@ -492,35 +497,48 @@ class Relay:
             self._log(logging.WARNING, "outbox_rows_refused", text)
         return {row.id for row, _ in refused}
 
-    async def _wait_for_other_outboxes(
-        self, queue: _Queue, rejected: list[tuple[Row, Rejection]], now: float
+    async def _search_parents(
+        self,
+        queue: _Queue,
+        rejected: list[tuple[Row, Rejection]],
+        waiting: Collection[str],
+        now: float,
     ) -> set[int]:
-        """Renews the grace of rows whose parents wait there. It asks late, as they may be slow.
+        """Renews the expired grace of rows whose parents can still come from any outbox.
 
-        Returns the rows that need one more try: a parent that is not found may just have been
+        Returns the rows that get another try. Even a parent that is not found may just have been
         admitted.
         """
         late = [
-            (row, rejection.parents)
-            for row, rejection in rejected
-            if rejection.parents and now - queue.deferred.get(row.id, now) > GRACE_S / 2
+            (row, why.parents)
+            for row, why in rejected
+            if why.parents
+            and row.id not in queue.orphans
+            and now - queue.deferred.get(row.id, now) > GRACE_S
         ]
-        if not late or self._elsewhere is None:
+        if not late or self._neighbours is None:
             return set()
-        coming = await self._elsewhere(self._config.name, {key for _, keys in late for key in keys})
-        missed = set()
-        for row, keys in late:
-            if any(coming[key] < row.written_at for key in keys if key in coming):
+        spared = {row.id for row, _ in late}
+        if now < self._search_at:
+            return spared
+        keys = {key for _, parents in late for key in parents}
+        found = await self._neighbours.waiting_elsewhere(self._config.name, keys)
+        if found is None:
+            self._search_at = time.monotonic() + SEARCH_PAUSE_S
+            return spared
+        found.update(waiting)
+        cyclic = in_cycles((row.key for row, _ in late), self._neighbours.awaited_by)
+        for row, parents in late:
+            if row.key in cyclic or found.isdisjoint(parents):
+                queue.orphans.add(row.id)
+            else:
                 queue.deferred[row.id] = now
-                queue.orphans.discard(row.id)
-            elif row.id not in queue.orphans:
-                missed.add(row.id)
-        queue.orphans |= missed
-        return missed
+        return spared
 
     def _may_come(self, parent_id: int, child: Row) -> bool:
-        """A later parent that is itself deferred does not count, or a cycle would wait forever."""
-        return parent_id < child.id or not self.is_deferred(parent_id)
+        """A later parent that is itself deferred may close a cycle; see `_search_parents`."""
+        queues = self._queues.values()
+        return parent_id < child.id or not any(parent_id in queue.deferred for queue in queues)
 
     def _note_down(self, error: Exception) -> None:
         defect = None if isinstance(error, OutboxError) else error
