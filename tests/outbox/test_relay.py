@@ -15,6 +15,7 @@ from cronoq_server.config import parse
 from cronoq_server.engine.memory import limits
 from cronoq_server.outbox import database, registry, relay
 from cronoq_server.outbox.claims import Claim
+from cronoq_server.outbox.parents import Node
 from cronoq_server.outbox.schema import install_sql
 from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.stores.postgres.hosts import Instance, Location, store_locations
@@ -155,8 +156,48 @@ async def test_only_rows_whose_parents_cannot_come_are_refused(shop, depot, monk
             some.update(*(awaited.get(key, ()) for key in list(some)))
     cyclic = {key for key in keys if key in awaited[key]}
     for key in set(keys) - admitted:
-        is_in_cycle = awaited[key] & cyclic and any(key in awaited[other] for other in cyclic)
-        assert parents[key] - admitted or is_in_cycle, key
+        assert parents[key] - admitted or key in cyclic, key
+
+
+async def test_only_a_real_cycle_is_refused(shop, depot, monkeypatch):
+    """Also while another outbox is down. Duplicates of keys make none, nor do two cycles."""
+    monkeypatch.setattr(relay, "GRACE_S", 0)
+    monkeypatch.setattr(relay, "SEARCH_PAUSE_S", 0)
+    db, outbox = depot
+    down = shop.outbox().replace("/postgres?", "/absent?").replace("'shop'", "'down'")
+    for key in "blocker", "held":
+        await shop.submit(on=db, key=key, pool="small")
+    await shop.submit(key="exists")
+    await shop.submit(key="first", deps=["exists", "held"], sequence="s")
+    await shop.submit(key="exists", sequence="s")
+    await shop.submit(key="child", deps=["held"])
+    await shop.submit(key="held", deps=["child"])
+    await shop.submit(key="between", deps=["tail"])
+    await shop.submit(key="head", deps=["tail"], sequence="t")
+    await shop.submit(key="tail", sequence="t")
+    await shop.submit(key="a", deps=["b", "between"])
+    await shop.submit(key="b", deps=["a"])
+    async with relaying(POOLS + shop.outbox() + outbox + down) as (_, client):
+        await shop.drained(left=4)
+        assert set(await refused(shop)) == {"head", "a", "b"}
+        assert set(await task_keys(client)) == {"blocker", "exists", "tail", "between"}
+
+
+async def test_a_cancelled_row_closes_no_cycle(shop):
+    """What it waited for is still noted."""
+    await shop.submit(key="blocker", pool="small")
+    await shop.submit_many(2, key="a", pool="small")
+    async with relaying(POOLS + shop.outbox()) as (edge, _):
+        await shop.drained(left=2)
+        outbox = edge.server.api.outboxes.running["shop"].relay
+        ids = [id_ for (id_,) in await shop.admin.fetch("SELECT id FROM cronoq_outbox.tasks")]
+        for other, is_cycle in (max(ids), True), (0, False):
+            one, two = Node("shop", min(ids), "a"), Node("shop", other, "a")
+            outbox._neighbours = SimpleNamespace(
+                awaited_by={one: [two], two: [one]}.get,
+                waiting_elsewhere=edge.server.api.outboxes.waiting_elsewhere,
+            )
+            assert await outbox._deadlocked([one]) == ({one, two} if is_cycle else set())
 
 
 async def test_a_search_without_an_answer_is_repeated_within_the_same_grace(shop, monkeypatch):
@@ -166,7 +207,7 @@ async def test_a_search_without_an_answer_is_repeated_within_the_same_grace(shop
     async def answer_the_second(outboxes, name, _):
         (queue,) = outboxes.running[name].relay._queues.values()
         searches.append(dict(queue.deferred))
-        return set() if len(searches) > 1 else None
+        return [] if len(searches) > 1 else [None]
 
     monkeypatch.setattr(relay, "GRACE_S", 0)
     monkeypatch.setattr(relay, "SEARCH_PAUSE_S", 0)
@@ -183,7 +224,7 @@ async def test_a_parent_may_be_admitted_during_the_search_for_it(shop, monkeypat
 
     async def admit_parent(*_):
         await client.submit("job", key="parent")
-        return set()
+        return []
 
     monkeypatch.setattr(relay, "GRACE_S", 0)
     monkeypatch.setattr(registry.Outboxes, "waiting_elsewhere", admit_parent)

@@ -1,105 +1,129 @@
-"""Decides whether the parents of a row can still come from some outbox."""
+"""Finds the deferred rows that wait for each other, in any outboxes.
+
+A row waits for the rows that have its missing parent's key, of which any one will do, or else for
+the head of its sequence. It is deadlocked if it leads back to itself, and to no row that can go on.
+With a -> b -> c -> b, that holds for b and c. Row a must wait: if c is only behind b in a sequence,
+it is admitted once b is refused.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
-from graphlib import CycleError, TopologicalSorter
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
+from cronoq_server.graphs import components
 from cronoq_server.outbox.database import Row
 from cronoq_server.outbox.sequences import Name
+
+
+class Node(NamedTuple):
+    """A waiting row."""
+
+    outbox: str
+    id: int
+    key: str
+
+
+class Found(NamedTuple):
+    """The waiting rows with some keys; it is incomplete if an outbox gave no answer."""
+
+    by_key: dict[str, list[Node]]
+    is_complete: bool
+
+    def may_have(self, node: Node) -> bool:
+        """Whether a row may still wait. A search shows only the first of a key's duplicates."""
+        rows = self.by_key.get(node.key, ())
+        return any(one.outbox == node.outbox and one.id <= node.id for one in rows)
 
 
 class Neighbours(Protocol):
     """All outboxes of a server."""
 
-    async def waiting_elsewhere(self, name: str, keys: Collection[str]) -> set[str] | None:
-        """The keys that wait in outboxes other than this one; None = one gave no answer."""
+    async def waiting_elsewhere(self, name: str, keys: Collection[str]) -> list[Node | None]:
+        """The rows with these keys in other outboxes, and None for each that gave no answer."""
 
-    def awaited_by(self, key: str) -> Collection[str]:
-        """The keys that the deferred row with this key waits for."""
+    def awaited_by(self, node: Node) -> Collection[Node]:
+        """What a row waits for; empty if that is no other row, or is not known yet."""
 
 
 class Awaited:
-    """What the deferred rows of a pool wait for: their parents, or the head of their sequence."""
+    """What the deferred rows of one pool wait for.
+
+    Attributes:
+        parents: By id, the rows that the last search has found for a row's missing parent.
+    """
 
     def __init__(self) -> None:
-        self._parents: dict[str, Collection[str]] = {}
-        self._sequences: dict[str, Name] = {}
-        self._heads: dict[Name, str] = {}
+        self.parents: dict[int, Collection[Node]] = {}
+        self._sequences: dict[int, Name] = {}
+        self._heads: dict[Name, Node] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._parents or self._sequences)
+        return bool(self.parents or self._sequences)
 
-    def by(self, key: str) -> Collection[str]:
-        """Empty unless the row is deferred."""
-        name = self._sequences.get(key)
-        head = self._heads.get(name, key) if name else key
-        return self._parents.get(key, ()) if head == key else (head,)
+    def by(self, row_id: int) -> Collection[Node]:
+        """See `Neighbours.awaited_by`."""
+        name = self._sequences.get(row_id)
+        head = self._heads.get(name) if name else None
+        return self.parents.get(row_id, ()) if head is None or head.id == row_id else (head,)
 
     def note(
         self,
+        outbox: str,
         rows: Sequence[Row],
         names: Mapping[int, Name],
-        parents: Mapping[int, Collection[str]],
+        deferred: Collection[int],
         free: Collection[int],
     ) -> None:
         """Records a batch.
 
         Args:
+            outbox: Its name.
             rows: In the order of their sequences.
             names: Their sequences, by id.
-            parents: Those of the rows that were tried and deferred.
+            deferred: The rows that were tried, and stay.
             free: The rows that have gone, or wait only for room.
         """
         for row in rows:
             name = names.get(row.id)
             if row.id in free:
-                self._parents.pop(row.key, None)
-                self._sequences.pop(row.key, None)
+                self.parents.pop(row.id, None)
+                self._sequences.pop(row.id, None)
                 if name:
                     self._heads.pop(name, None)
-                continue
-            if name:
-                self._sequences[row.key] = name
-            if row.id in parents:
-                self._parents[row.key] = parents[row.id]
-                if name:
-                    self._heads[name] = row.key
+            elif name:
+                self._sequences[row.id] = name
+                if row.id in deferred:
+                    self._heads[name] = Node(outbox, row.id, row.key)
 
     def clear(self) -> None:
         """Forgets all rows."""
-        self._parents.clear()
+        self.parents.clear()
         self._sequences.clear()
         self._heads.clear()
 
 
-def in_cycles(keys: Iterable[str], awaited_by: Callable[[str], Collection[str]]) -> set[str]:
-    """The keys that lie on or between the cycles that these lead to.
-
-    With a -> b -> c -> b and c -> d, these are b and c. Once one of them is refused, the other may
-    still come, so a must wait.
-    """
-    graph: dict[str, Collection[str]] = {}
-    unvisited = list(keys)
-    while unvisited:
-        if (key := unvisited.pop()) not in graph:
-            graph[key] = awaited_by(key)
-            unvisited += graph[key]
-    reverse: dict[str, list[str]] = {key: [] for key in graph}
-    for key, awaited in graph.items():
+def deadlocks(
+    starts: Iterable[Node], awaited_by: Callable[[Node], Collection[Node]]
+) -> list[list[Node]]:
+    """The groups of deadlocked rows that these lead to."""
+    nodes = list(dict.fromkeys(starts))
+    indexes = {node: index for index, node in enumerate(nodes)}
+    edges: list[list[int]] = []
+    while len(edges) < len(nodes):
+        awaited = awaited_by(nodes[len(edges)])
         for other in awaited:
-            reverse[other].append(key)
-    return _blocked(graph) & _blocked(reverse)
-
-
-def _blocked(graph: Mapping[str, Collection[str]]) -> set[str]:
-    """The nodes that lead to a cycle."""
-    sorter, left = TopologicalSorter(graph), set(graph)
-    with suppress(CycleError):  # The sorter still yields all the others.
-        sorter.prepare()
-    while ready := sorter.get_ready():
-        sorter.done(*ready)
-        left.difference_update(ready)
-    return left
+            if indexes.setdefault(other, len(nodes)) == len(nodes):
+                nodes.append(other)
+        edges.append([indexes[other] for other in awaited])
+    component = components(edges)
+    has_exit = {
+        component[index]
+        for index, targets in enumerate(edges)
+        if {component[target] for target in targets} != {component[index]}
+    }
+    groups: dict[int, list[Node]] = {}
+    for index, node in enumerate(nodes):
+        if component[index] not in has_exit:
+            groups.setdefault(component[index], []).append(node)
+    return list(groups.values())

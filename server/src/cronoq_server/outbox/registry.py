@@ -12,7 +12,7 @@ from cronoq_server.config import OutboxConfig
 from cronoq_server.outbox.claims import Claim
 from cronoq_server.outbox.database import Database, Entry
 from cronoq_server.outbox.errors import OutboxError
-from cronoq_server.outbox.parents import Neighbours
+from cronoq_server.outbox.parents import Neighbours, Node
 from cronoq_server.outbox.pins import Pin
 from cronoq_server.outbox.relay import Admission, Relay
 from cronoq_server.safe_logger import SafeLogger
@@ -177,17 +177,22 @@ class Outboxes:
         claim.pin = self._pins.setdefault((config, self._store_created), claim.pin)
         return Outbox(config, self._admission, claim, self)
 
-    async def waiting_elsewhere(self, name: str, keys: Collection[str]) -> set[str] | None:
+    async def waiting_elsewhere(self, name: str, keys: Collection[str]) -> list[Node | None]:
         """See `Neighbours.waiting_elsewhere`."""
-        others = [outbox for outbox in self.running.values() if outbox.config.name != name]
-        answers = await asyncio.gather(*(outbox.find(keys) for outbox in others))
-        if None in answers:
-            return None
-        return {entry.key for entries in answers for entry in entries or () if not entry.reason}
+        others = {other: outbox for other, outbox in self.running.items() if other != name}
+        answers = await asyncio.gather(*(outbox.find(keys) for outbox in others.values()))
+        nodes: list[Node | None] = []
+        for other, entries in zip(others, answers, strict=True):
+            if entries is None:
+                nodes.append(None)
+            else:
+                nodes += [Node(other, one.id, one.key) for one in entries if not one.reason]
+        return nodes
 
-    def awaited_by(self, key: str) -> Collection[str]:
+    def awaited_by(self, node: Node) -> Collection[Node]:
         """See `Neighbours.awaited_by`."""
-        return [one for other in self.running.values() for one in other.relay.awaited_by(key)]
+        outbox = self.running.get(node.outbox)
+        return () if outbox is None else outbox.relay.awaited_by(node.id)
 
     @asynccontextmanager
     async def leading(self, claimant: int, store_created: str) -> AsyncIterator[None]:

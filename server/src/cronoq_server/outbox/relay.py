@@ -17,7 +17,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, NoReturn, Protocol
 
@@ -27,7 +27,7 @@ from cronoq_server.outbox.claims import RENEW_EVERY_S, Claim
 from cronoq_server.outbox.database import Database, Head, Position, Row
 from cronoq_server.outbox.errors import InUse, OutboxError
 from cronoq_server.outbox.gaps import Gaps, may_hold
-from cronoq_server.outbox.parents import Awaited, Neighbours, in_cycles
+from cronoq_server.outbox.parents import Awaited, Found, Neighbours, Node, deadlocks
 from cronoq_server.outbox.sequences import Listing, Name, count_until_repeat, sequences_of
 from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.runtime.refusals import Refused
@@ -193,9 +193,9 @@ class Relay:
         """Whether a synchronous standby is known to have the changes of former leaders."""
         return self._database.has_confirmed
 
-    def awaited_by(self, key: str) -> list[str]:
+    def awaited_by(self, row_id: int) -> Collection[Node]:
         """See `Neighbours.awaited_by`."""
-        return [one for queue in self._queues.values() for one in queue.awaited.by(key)]
+        return [one for queue in self._queues.values() for one in queue.awaited.by(row_id)]
 
     def wait_reasons(self) -> dict[str, str]:
         """By key, why one row of each pool had to wait; the row may have gone since."""
@@ -431,8 +431,8 @@ class Relay:
         if waiting := full or [row for row, _ in others if row.id in deferred]:
             queue.last_wait = (waiting[0].key, rejected[waiting[0].id].refusal.message)
         if deferred or queue.awaited:
-            parents = {id_: rejected[id_].parents for id_ in deferred}
-            queue.awaited.note(rows, names, parents, gone.union(row.id for row in full))
+            free = gone.union(row.id for row in full)
+            queue.awaited.note(self._config.name, rows, names, deferred, free)
         now, pause_s, again = time.monotonic(), min(self._config.poll_s, RECONNECT_S), []
         for row in rows:
             if row.id in gone:
@@ -473,15 +473,8 @@ class Relay:
         self, queue: _Queue, rejected: list[tuple[Row, Rejection]], names: Mapping[int, Name]
     ) -> set[int]:
         """Sets aside what a retry cannot help; returns the ids of those rows."""
-        parents = {key for _, rejection in rejected for key in rejection.parents}
-        entries = await self._database.find(parents) if parents else []
-        waiting = {entry.key: entry.id for entry in reversed(entries) if not entry.reason}
         now, refused = time.monotonic(), []
-        for row, (_, keys, _) in rejected:
-            if any(self._may_come(waiting[key], row) for key in keys if key in waiting):
-                queue.deferred[row.id] = now
-                queue.orphans.discard(row.id)
-        spared = await self._search_parents(queue, rejected, waiting, now)
+        spared = await self._renew_graces(queue, rejected, now)
         for row, (refusal, _, _) in rejected:
             since = queue.deferred.setdefault(row.id, now)
             is_retried = refusal.reason in _UNKNOWN and (now - since <= GRACE_S or row.id in spared)
@@ -497,48 +490,59 @@ class Relay:
             self._log(logging.WARNING, "outbox_rows_refused", text)
         return {row.id for row, _ in refused}
 
-    async def _search_parents(
-        self,
-        queue: _Queue,
-        rejected: list[tuple[Row, Rejection]],
-        waiting: Collection[str],
-        now: float,
+    async def _renew_graces(
+        self, queue: _Queue, rejected: list[tuple[Row, Rejection]], now: float
     ) -> set[int]:
         """Renews the expired grace of rows whose parents can still come from any outbox.
 
         Returns the rows that get another try. Even a parent that is not found may just have been
         admitted.
         """
-        late = [
-            (row, why.parents)
+        late = {
+            Node(self._config.name, row.id, row.key): why
             for row, why in rejected
             if why.parents
             and row.id not in queue.orphans
             and now - queue.deferred.get(row.id, now) > GRACE_S
-        ]
-        if not late or self._neighbours is None:
+        }
+        if not late:
             return set()
-        spared = {row.id for row, _ in late}
-        if now < self._search_at:
-            return spared
-        keys = {key for _, parents in late for key in parents}
-        found = await self._neighbours.waiting_elsewhere(self._config.name, keys)
-        if found is None:
-            self._search_at = time.monotonic() + SEARCH_PAUSE_S
-            return spared
-        found.update(waiting)
-        cyclic = in_cycles((row.key for row, _ in late), self._neighbours.awaited_by)
-        for row, parents in late:
-            if row.key in cyclic or found.isdisjoint(parents):
-                queue.orphans.add(row.id)
-            else:
-                queue.deferred[row.id] = now
-        return spared
+        found = await self._search({key for why in late.values() for key in why.parents})
+        for node, why in late.items():
+            # Another of its parents may exist as a task, beside a row that repeats its key.
+            keys = (dict(why.refusal.details).get("dependency", ""), *why.parents)
+            parents = next((found.by_key[key] for key in keys if key in found.by_key), ())
+            queue.awaited.parents[node.id] = parents
+        deadlocked = await self._deadlocked(late)
+        for node in late:
+            if queue.awaited.parents[node.id] and node not in deadlocked:
+                queue.deferred[node.id] = now
+            elif found.is_complete or node in deadlocked:
+                queue.orphans.add(node.id)
+        return {node.id for node in late}
 
-    def _may_come(self, parent_id: int, child: Row) -> bool:
-        """A later parent that is itself deferred may close a cycle; see `_search_parents`."""
-        queues = self._queues.values()
-        return parent_id < child.id or not any(parent_id in queue.deferred for queue in queues)
+    async def _search(self, keys: Collection[str]) -> Found:
+        """Looks for waiting rows in all outboxes."""
+        name, entries = self._config.name, await self._database.find(keys)
+        nodes: list[Node | None] = [Node(name, e.id, e.key) for e in entries if not e.reason]
+        if time.monotonic() < self._search_at:
+            nodes.append(None)
+        elif self._neighbours is not None:
+            nodes += await self._neighbours.waiting_elsewhere(name, keys)
+            if None in nodes:
+                self._search_at = time.monotonic() + SEARCH_PAUSE_S
+        found = Found({}, is_complete=None not in nodes)
+        for node in filter(None, nodes):
+            found.by_key.setdefault(node.key, []).append(node)
+        return found
+
+    async def _deadlocked(self, rows: Iterable[Node]) -> set[Node]:
+        """What other rows wait for was noted earlier, so one may have been cancelled since."""
+        groups = deadlocks(rows, self._neighbours.awaited_by) if self._neighbours else []
+        if not groups:
+            return set()
+        found = await self._search({node.key for group in groups for node in group})
+        return {node for group in groups if all(map(found.may_have, group)) for node in group}
 
     def _note_down(self, error: Exception) -> None:
         defect = None if isinstance(error, OutboxError) else error

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from cronoq_server._proto import task_pb2
 from cronoq_server.engine import KindDefaults, TaskSpec
+from cronoq_server.graphs import components
 
 _UNSET: Final = TaskSpec("", "", priority=0)
 _NO_SEQUENCE: Final = {
@@ -48,7 +49,7 @@ def without_cyclic_defaults(
             if name in last:
                 waits_for[at].append(last[name])
             last[name] = at
-    component = _components(waits_for)
+    component = components(waits_for)
     # A cycle leaves a sequence at a task that depends on another task of its component.
     exits = {
         at for at, own in enumerate(parents) if any(component[to] == component[at] for to in own)
@@ -68,29 +69,3 @@ def _needs_one(task: task_pb2.TaskSpec) -> bool:
     return bool(
         task.sequence or task.supersede or task.hold_on_failure or task.HasField("max_delay_s")
     )
-
-
-def _components(edges: list[list[int]]) -> dict[int, int]:
-    """The strongly connected component of each node, by Kosaraju's algorithm."""
-    finished: list[int] = []
-    seen: set[int] = set()
-    stack = [(-1, iter(range(len(edges))))]
-    while stack:
-        node = next((one for one in stack[-1][1] if one not in seen), None)
-        if node is None:
-            finished.append(stack.pop()[0])
-        else:
-            seen.add(node)
-            stack.append((node, iter(edges[node])))
-    sources: list[list[int]] = [[] for _ in edges]
-    for source, targets in enumerate(edges):
-        for target in targets:
-            sources[target].append(source)
-    component: dict[int, int] = {}
-    for root in reversed(finished[:-1]):
-        waiting = [root]
-        while waiting:
-            if (current := waiting.pop()) not in component:
-                component[current] = root
-                waiting += sources[current]
-    return component

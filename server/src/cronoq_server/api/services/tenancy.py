@@ -184,7 +184,8 @@ async def _foreign_names(
             if target not in keys and owners[target] != who.tenant:
                 # Word for word what the engine says of a parent that is not there.
                 text = f"dependencies: there is {task_unknown(target).message}"
-                refused[index] = Refusal(ErrorReason.DEPENDENCY_UNKNOWN, text)
+                details = (("dependency", target),) if isinstance(target, str) else ()
+                refused[index] = Refusal(ErrorReason.DEPENDENCY_UNKNOWN, text, details)
                 break
     return refused
 

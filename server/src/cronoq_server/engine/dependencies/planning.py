@@ -182,7 +182,9 @@ def _unknown_parent(
 
 
 def _no_parent(target: TaskRef) -> Refusal:
-    return Refusal(ErrorReason.DEPENDENCY_UNKNOWN, f"dependencies: there is {no_task_with(target)}")
+    details = (("dependency", target),) if isinstance(target, str) else ()
+    message = f"dependencies: there is {no_task_with(target)}"
+    return Refusal(ErrorReason.DEPENDENCY_UNKNOWN, message, details)
 
 
 def plan_batch_edges(
