@@ -1329,6 +1329,23 @@ def test_a_handler_whose_lease_expired_stays_hung_when_its_worker_reconnects() -
     assert hung() == [1]
 
 
+def test_a_hung_handler_keeps_its_slot_when_its_worker_returns_after_a_long_time() -> None:
+    """Else the worker would get a task that it cannot start, and be listed as idle."""
+    world = World()
+    session = world.join()
+    world.add(spec())
+    lease = world.lease(session).lease
+    world.step(WorkerLost(session, False))
+    for _ in range(3):
+        world.advance(TTL + SECOND)
+    session = world.resume(session, lease)
+    world.beat(session, lease)
+    assert list(world.out[session]) == [lease]
+    assert [one.busy for one in world.ask(ListWorkers(world.call()))] == [1]
+    world.beat(session, number=2)
+    assert world.out[session].keys() - {lease}
+
+
 def test_a_cancelled_webhook_request_is_not_hung_before_its_timeout() -> None:
     """Its handler cannot learn of the cancel, and the request ends by itself."""
     world = World(webhook_timeouts=(("default", 2 * TTL),))

@@ -105,6 +105,7 @@ def dispatch(unit: UnitOfWork) -> None:
                 state.placement.slots(session.number, session.free)
             elif not session.leases and not any(session.stuck.values()):
                 state.workers.remove(session)
+                state.workers.lost.set_aside(session)
             if state.capacity.pools[session.pool].settings.max is not None:
                 pool_max.count(state, session)
         unit.touched.clear()

@@ -1,4 +1,4 @@
-"""The workers whose connections broke lately, so that an operator can still see them."""
+"""The workers whose connections broke lately, for operators and for a late resume."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from cronoq_server.engine.model import SECOND, Instant
 
 KEPT: Final = 3600 * SECOND
 POOL_MAX: Final = 20
+SET_ASIDE_MAX: Final = 256
 
 
 class Loss(NamedTuple):
@@ -25,6 +26,7 @@ class LostWorkers:
 
     def __init__(self) -> None:
         self._by_pool: dict[str, list[Loss]] = {}
+        self._set_aside: dict[bytes, Session] = {}
 
     def add(self, session: Session, wall: Instant) -> None:
         """Notes a loss. Those of idle workers are the first to make room."""
@@ -35,6 +37,17 @@ class LostWorkers:
         losses.append(Loss(session.number, session.name, wall, started))
         if len(losses) > POOL_MAX:
             losses.remove(next((one for one in losses if not one.attempts), losses[0]))
+
+    def set_aside(self, session: Session) -> None:
+        """Keeps an expired session if its aborted handlers may still fill their worker's slots."""
+        if session.stuck and session.holder and not (session.is_webhook or session.is_recovered):
+            self._set_aside[session.holder] = session
+            if len(self._set_aside) > SET_ASIDE_MAX:
+                del self._set_aside[next(iter(self._set_aside))]
+
+    def take(self, holder: bytes) -> Session | None:
+        """The session that `set_aside` has kept for a holder."""
+        return self._set_aside.pop(holder, None)
 
     def returned(self, session: Session, resumed: int | None) -> None:
         """Forgets the loss of the session that a new one resumes, and those with its name."""

@@ -69,6 +69,8 @@ def joined(unit: UnitOfWork, event: WorkerJoined) -> None:
     session.reports_requests = event.is_webhook
     session.prefetch = prefetch.granted_prefetch(event)
     holder = b"" if event.resume is None else _holder(event.resume.token, event)
+    if (expired := state.workers.lost.take(holder)) is not None:
+        state.workers.add(expired)
     state.workers.lost.returned(session, state.workers.holders.get(holder))
     if event.heartbeat:
         session.heartbeat, session.heard_at = event.heartbeat, unit.lease_now
