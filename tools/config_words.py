@@ -60,7 +60,10 @@ WORDS = {
     "store.trust_row_policies": "PostgreSQL: accept row-level security policies that read a column",
     "store.lease_ttl_s": "SQLite: how long the leader's lease lasts without renewal",
     "store.lease_renew_s": "SQLite: how often a leader renews its lease; at most half of the above",
-    "store.busy_timeout_s": "SQLite: how long a lock of another process is waited for",
+    "store.busy_timeout_s": (
+        "SQLite: how long another process's lock on the store's file is waited for; figures and "
+        "logs wait 5 s, so that they do not delay a stop"
+    ),
     "store.full_sync": "SQLite: every commit waits for the disk",
     "store.prune_interval_s": "how often tasks older than `keep_finished_s` are deleted",
     "store.prune_batch": "how many of them are deleted at a time; fewer if they are large",
