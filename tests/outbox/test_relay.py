@@ -15,7 +15,6 @@ from cronoq_server.config import parse
 from cronoq_server.engine.memory import limits
 from cronoq_server.outbox import database, registry, relay
 from cronoq_server.outbox.claims import Claim
-from cronoq_server.outbox.parents import Node
 from cronoq_server.outbox.schema import install_sql
 from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.stores.postgres.hosts import Instance, Location, store_locations
@@ -115,7 +114,7 @@ async def depot(shop):
 async def test_a_row_waits_for_its_parent_in_another_outbox(shop, depot, monkeypatch):
     """Also for one that is later, and itself a child. A cycle through both outboxes is refused."""
     monkeypatch.setattr(relay, "GRACE_S", 0.05)
-    monkeypatch.setattr(relay, "SEARCH_PAUSE_S", 0)
+    monkeypatch.setattr(registry, "SEARCH_PAUSE_S", 0)
     db, outbox = depot
     await shop.submit(key="grandchild", deps=["child"])
     await shop.submit(key="child", deps=["parent"])
@@ -136,7 +135,7 @@ async def test_a_row_waits_for_its_parent_in_another_outbox(shop, depot, monkeyp
 async def test_only_rows_whose_parents_cannot_come_are_refused(shop, depot, monkeypatch, seed):
     """Random dependencies and sequences in two outboxes, with batches that split the sequences."""
     monkeypatch.setattr(relay, "GRACE_S", 0)
-    monkeypatch.setattr(relay, "SEARCH_PAUSE_S", 0)
+    monkeypatch.setattr(registry, "SEARCH_PAUSE_S", 0)
     monkeypatch.setattr(relay, "BATCH_MAX", 3)
     rng, (db, outbox) = random.Random(seed), depot
     keys, parents, awaited, tails = [f"k{n}" for n in range(16)], {}, {}, {}
@@ -162,7 +161,6 @@ async def test_only_rows_whose_parents_cannot_come_are_refused(shop, depot, monk
 async def test_only_a_real_cycle_is_refused(shop, depot, monkeypatch):
     """Also while another outbox is down. Duplicates of keys make none, nor do two cycles."""
     monkeypatch.setattr(relay, "GRACE_S", 0)
-    monkeypatch.setattr(relay, "SEARCH_PAUSE_S", 0)
     db, outbox = depot
     down = shop.outbox().replace("/postgres?", "/absent?").replace("'shop'", "'down'")
     for key in "blocker", "held":
@@ -183,21 +181,20 @@ async def test_only_a_real_cycle_is_refused(shop, depot, monkeypatch):
         assert set(await task_keys(client)) == {"blocker", "exists", "tail", "between"}
 
 
-async def test_a_cancelled_row_closes_no_cycle(shop):
-    """What it waited for is still noted."""
+async def test_the_grace_is_renewed_before_it_ends(shop, monkeypatch):
+    """So a parent that is cancelled leaves the time to submit it again."""
+    monkeypatch.setattr(relay, "SEARCHES_PER_GRACE", 60_000)
     await shop.submit(key="blocker", pool="small")
-    await shop.submit_many(2, key="a", pool="small")
+    await shop.submit(key="parent", pool="small")
+    await shop.submit(key="child", deps=["parent"])
     async with relaying(POOLS + shop.outbox()) as (edge, _):
-        await shop.drained(left=2)
-        outbox = edge.server.api.outboxes.running["shop"].relay
-        ids = [id_ for (id_,) in await shop.admin.fetch("SELECT id FROM cronoq_outbox.tasks")]
-        for other, is_cycle in (max(ids), True), (0, False):
-            one, two = Node("shop", min(ids), "a"), Node("shop", other, "a")
-            outbox._neighbours = SimpleNamespace(
-                awaited_by={one: [two], two: [one]}.get,
-                waiting_elsewhere=edge.server.api.outboxes.waiting_elsewhere,
-            )
-            assert await outbox._deadlocked([one]) == ({one, two} if is_cycle else set())
+        queues = edge.server.api.outboxes.running["shop"].relay._queues
+
+        def since():
+            return [at for queue in queues.values() for at in queue.deferred.values()]
+
+        first = await eventually(since)
+        await eventually(lambda: since() > first)
 
 
 async def test_a_search_without_an_answer_is_repeated_within_the_same_grace(shop, monkeypatch):
@@ -210,7 +207,7 @@ async def test_a_search_without_an_answer_is_repeated_within_the_same_grace(shop
         return [] if len(searches) > 1 else [None]
 
     monkeypatch.setattr(relay, "GRACE_S", 0)
-    monkeypatch.setattr(relay, "SEARCH_PAUSE_S", 0)
+    monkeypatch.setattr(registry, "SEARCH_PAUSE_S", 0)
     monkeypatch.setattr(registry.Outboxes, "waiting_elsewhere", answer_the_second)
     await shop.submit(key="child", deps=["parent"])
     async with relaying(POOLS + shop.outbox()):

@@ -24,18 +24,6 @@ class Node(NamedTuple):
     key: str
 
 
-class Found(NamedTuple):
-    """The waiting rows with some keys; it is incomplete if an outbox gave no answer."""
-
-    by_key: dict[str, list[Node]]
-    is_complete: bool
-
-    def may_have(self, node: Node) -> bool:
-        """Whether a row may still wait. A search shows only the first of a key's duplicates."""
-        rows = self.by_key.get(node.key, ())
-        return any(one.outbox == node.outbox and one.id <= node.id for one in rows)
-
-
 class Neighbours(Protocol):
     """All outboxes of a server."""
 
@@ -51,10 +39,12 @@ class Awaited:
 
     Attributes:
         parents: By id, the rows that the last search has found for a row's missing parent.
+        searched_at: By id, the monotonic time of that search.
     """
 
     def __init__(self) -> None:
         self.parents: dict[int, Collection[Node]] = {}
+        self.searched_at: dict[int, float] = {}
         self._sequences: dict[int, Name] = {}
         self._heads: dict[Name, Node] = {}
 
@@ -88,6 +78,7 @@ class Awaited:
             name = names.get(row.id)
             if row.id in free:
                 self.parents.pop(row.id, None)
+                self.searched_at.pop(row.id, None)
                 self._sequences.pop(row.id, None)
                 if name:
                     self._heads.pop(name, None)
@@ -99,14 +90,13 @@ class Awaited:
     def clear(self) -> None:
         """Forgets all rows."""
         self.parents.clear()
+        self.searched_at.clear()
         self._sequences.clear()
         self._heads.clear()
 
 
-def deadlocks(
-    starts: Iterable[Node], awaited_by: Callable[[Node], Collection[Node]]
-) -> list[list[Node]]:
-    """The groups of deadlocked rows that these lead to."""
+def deadlocked(starts: Iterable[Node], awaited_by: Callable[[Node], Collection[Node]]) -> set[Node]:
+    """The deadlocked rows among these and those that they lead to."""
     nodes = list(dict.fromkeys(starts))
     indexes = {node: index for index, node in enumerate(nodes)}
     edges: list[list[int]] = []
@@ -122,8 +112,4 @@ def deadlocks(
         for index, targets in enumerate(edges)
         if {component[target] for target in targets} != {component[index]}
     }
-    groups: dict[int, list[Node]] = {}
-    for index, node in enumerate(nodes):
-        if component[index] not in has_exit:
-            groups.setdefault(component[index], []).append(node)
-    return list(groups.values())
+    return {node for index, node in enumerate(nodes) if component[index] not in has_exit}

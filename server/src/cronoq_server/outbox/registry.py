@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -18,6 +19,8 @@ from cronoq_server.outbox.relay import Admission, Relay
 from cronoq_server.safe_logger import SafeLogger
 
 LOOKUP_TIMEOUT_S: Final = 2.0
+SEARCH_PAUSE_S: Final = 5.0
+"""After a search without an answer. The next one still finds the connection open."""
 LAST_BATCH_S: Final = 5.0
 """How long an outbox that a reload removes may take to end its batch."""
 
@@ -46,6 +49,7 @@ class Outbox:
         self._next_lookup: asyncio.Task[dict[str, list[Entry]] | None] | None = None
         self._lookup_lock = asyncio.Lock()
         self._is_failure_logged = False
+        self._search_at = 0.0
         self._next_times = _SharedQuery()
         self._times_lock = asyncio.Lock()
 
@@ -66,6 +70,15 @@ class Outbox:
             return None
         self._is_failure_logged = False
         return [row for key in keys for row in found.get(key, ())]
+
+    async def search(self, keys: Collection[str]) -> list[Entry] | None:
+        """`find` for another relay, which an outbox that hangs must not hold up in each batch."""
+        if time.monotonic() < self._search_at:
+            return None
+        found = await self.find(keys)
+        if found is None:
+            self._search_at = time.monotonic() + SEARCH_PAUSE_S
+        return found
 
     def _note_failure(self, cause: object) -> None:
         """Logs the first of consecutive failures, and has the relay check for an outage."""
@@ -180,7 +193,7 @@ class Outboxes:
     async def waiting_elsewhere(self, name: str, keys: Collection[str]) -> list[Node | None]:
         """See `Neighbours.waiting_elsewhere`."""
         others = {other: outbox for other, outbox in self.running.items() if other != name}
-        answers = await asyncio.gather(*(outbox.find(keys) for outbox in others.values()))
+        answers = await asyncio.gather(*(outbox.search(keys) for outbox in others.values()))
         nodes: list[Node | None] = []
         for other, entries in zip(others, answers, strict=True):
             if entries is None:

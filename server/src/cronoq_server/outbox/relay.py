@@ -17,7 +17,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, NoReturn, Protocol
 
@@ -27,7 +27,7 @@ from cronoq_server.outbox.claims import RENEW_EVERY_S, Claim
 from cronoq_server.outbox.database import Database, Head, Position, Row
 from cronoq_server.outbox.errors import InUse, OutboxError
 from cronoq_server.outbox.gaps import Gaps, may_hold
-from cronoq_server.outbox.parents import Awaited, Found, Neighbours, Node, deadlocks
+from cronoq_server.outbox.parents import Awaited, Neighbours, Node, deadlocked
 from cronoq_server.outbox.sequences import Listing, Name, count_until_repeat, sequences_of
 from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.runtime.refusals import Refused
@@ -45,10 +45,10 @@ DEFERRED_ROW_S: Final = 0.002
 """Each deferred row delays its pool's next rewind by this, which bounds the cost of retries."""
 LATE_CHECK_ROW_S: Final = 0.00005
 """Meanwhile, each adds this to the time between two checks for late commits."""
-SEARCH_PAUSE_S: Final = 5.0
-"""After a search for parents without an answer. The next one still finds its connection open."""
 GRACE_S: Final = 60.0
 """How long a row with an unknown pool, resource or dependency is retried."""
+SEARCHES_PER_GRACE: Final = 12
+"""How often the outboxes are searched for a row's parents meanwhile."""
 COUNT_EVERY_S: Final = 5.0
 COUNT_MAX: Final = 100_000
 KEYS_READ_MAX: Final = 10_000
@@ -176,7 +176,7 @@ class Relay:
         self._queues: dict[tuple[str, ...], _Queue] = {}
         self._admitted: list[Row] = []
         self._remaining: set[str] | None = None  # see `may_remain`; None = unknown
-        self._scan_at = self._count_at = self._search_at = 0.0
+        self._scan_at = self._count_at = 0.0
         self._scan_took = 0
         self._woken = asyncio.Event()
 
@@ -493,56 +493,50 @@ class Relay:
     async def _renew_graces(
         self, queue: _Queue, rejected: list[tuple[Row, Rejection]], now: float
     ) -> set[int]:
-        """Renews the expired grace of rows whose parents can still come from any outbox.
+        """Renews the grace of rows whose parents wait in any outbox, unless they are deadlocked.
 
-        Returns the rows that get another try. Even a parent that is not found may just have been
-        admitted.
+        A cycle is thus refused only once it has lasted for a whole grace, during which its rows
+        were searched for again and again.
+
+        Returns:
+            The rows that get another try, even if their grace is over. A parent that is not found
+            may just have been admitted.
         """
-        late = {
-            Node(self._config.name, row.id, row.key): why
-            for row, why in rejected
-            if why.parents
-            and row.id not in queue.orphans
-            and now - queue.deferred.get(row.id, now) > GRACE_S
-        }
-        if not late:
+        due = {}
+        for row, why in rejected:
+            if why.parents and row.id not in queue.orphans:
+                since = queue.deferred.get(row.id, now)
+                searched_at = queue.awaited.searched_at.get(row.id, since)
+                if now - since > GRACE_S or now - searched_at > GRACE_S / SEARCHES_PER_GRACE:
+                    due[Node(self._config.name, row.id, row.key)] = why
+        if not due:
             return set()
-        found = await self._search({key for why in late.values() for key in why.parents})
-        for node, why in late.items():
+        found, is_complete = await self._search({k for why in due.values() for k in why.parents})
+        for node, why in due.items():
             # Another of its parents may exist as a task, beside a row that repeats its key.
-            keys = (dict(why.refusal.details).get("dependency", ""), *why.parents)
-            parents = next((found.by_key[key] for key in keys if key in found.by_key), ())
-            queue.awaited.parents[node.id] = parents
-        deadlocked = await self._deadlocked(late)
-        for node in late:
-            if queue.awaited.parents[node.id] and node not in deadlocked:
+            missing = dict(why.refusal.details).get("dependency", "")
+            keys = (missing, *why.parents) if is_complete else (missing,)
+            queue.awaited.parents[node.id] = next((found[k] for k in keys if k in found), ())
+            queue.awaited.searched_at[node.id] = now
+        stuck = deadlocked(due, self._neighbours.awaited_by) if self._neighbours else set()
+        for node in due:
+            since = queue.deferred.setdefault(node.id, now)
+            if queue.awaited.parents[node.id] and node not in stuck:
                 queue.deferred[node.id] = now
-            elif found.is_complete or node in deadlocked:
+            elif now - since > GRACE_S and (is_complete or node in stuck):
                 queue.orphans.add(node.id)
-        return {node.id for node in late}
+        return {node.id for node in due}
 
-    async def _search(self, keys: Collection[str]) -> Found:
-        """Looks for waiting rows in all outboxes."""
+    async def _search(self, keys: Collection[str]) -> tuple[dict[str, list[Node]], bool]:
+        """The waiting rows with these keys, and whether all outboxes have answered."""
         name, entries = self._config.name, await self._database.find(keys)
         nodes: list[Node | None] = [Node(name, e.id, e.key) for e in entries if not e.reason]
-        if time.monotonic() < self._search_at:
-            nodes.append(None)
-        elif self._neighbours is not None:
+        if self._neighbours is not None:
             nodes += await self._neighbours.waiting_elsewhere(name, keys)
-            if None in nodes:
-                self._search_at = time.monotonic() + SEARCH_PAUSE_S
-        found = Found({}, is_complete=None not in nodes)
+        found: dict[str, list[Node]] = {}
         for node in filter(None, nodes):
-            found.by_key.setdefault(node.key, []).append(node)
-        return found
-
-    async def _deadlocked(self, rows: Iterable[Node]) -> set[Node]:
-        """What other rows wait for was noted earlier, so one may have been cancelled since."""
-        groups = deadlocks(rows, self._neighbours.awaited_by) if self._neighbours else []
-        if not groups:
-            return set()
-        found = await self._search({node.key for group in groups for node in group})
-        return {node for group in groups if all(map(found.may_have, group)) for node in group}
+            found.setdefault(node.key, []).append(node)
+        return found, None not in nodes
 
     def _note_down(self, error: Exception) -> None:
         defect = None if isinstance(error, OutboxError) else error
