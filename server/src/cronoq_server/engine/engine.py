@@ -88,7 +88,7 @@ from cronoq_server.engine.tasks import (
     validation,
 )
 from cronoq_server.engine.trees import settling
-from cronoq_server.engine.workers import attempts, numbering, reports, sessions
+from cronoq_server.engine.workers import attempts, expiry, numbering, reports, sessions
 
 LISTENING_GAP: int = SECOND
 """A longer gap between steps counts as a stall of the leader, during which leases do not age."""
@@ -145,7 +145,7 @@ class Engine:
         self._handlers: dict[type, Callable[[UnitOfWork, Any], None]] = {
             events.Submit: admission.submit,
             events.AttemptsReported: reports.reported,
-            events.HeartbeatsRead: attempts.heartbeats,
+            events.HeartbeatsRead: expiry.heartbeats,
             events.Released: attempts.released,
             events.RequestBegun: attempts.request_begun,
             events.Unsent: attempts.unsent,
@@ -257,7 +257,7 @@ class Engine:
             handlers[type(event)](unit, event)
         if unit.abandoned:
             cancellation.cancel_abandoned(unit)
-        attempts.expire(unit, self.report_lag)
+        expiry.expire(unit, self.report_lag)
         if state.workers.undecided:
             deciding.decide(unit)
         if state.kinds.outdated:
