@@ -165,6 +165,7 @@ from cronoq_server.engine.model import (
     TaskFilter,
     TaskRef,
     TaskSpec,
+    no_parent,
     resource_of,
 )
 from cronoq_server.engine.mutations import (
@@ -300,6 +301,7 @@ __all__ = [
     "Redrive",
     "Redriven",
     "Refusal",
+    "no_parent",
     "ReleaseSequence",
     "RemoveSchedule",
     "Report",

@@ -261,6 +261,13 @@ def no_task_with(target: TaskRef) -> str:
     return f"no task with {named}"
 
 
+def no_parent(target: TaskRef) -> Refusal:
+    """The refusal for a dependency on an unknown task, or on one that the caller may not see."""
+    details = (("dependency", target),) if isinstance(target, str) else ()
+    message = f"dependencies: there is {no_task_with(target)}"
+    return Refusal(ErrorReason.DEPENDENCY_UNKNOWN, message, details)
+
+
 class RetryPolicy(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """Whether and when a failed attempt is tried again. Zero means: the pool's, then the default.
 

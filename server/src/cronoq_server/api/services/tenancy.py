@@ -22,6 +22,7 @@ from cronoq_server.engine import (
     TaskFilter,
     TaskRef,
     TaskSpec,
+    no_parent,
     sequence_of,
 )
 from cronoq_server.runtime.refusals import Refused, task_unknown
@@ -182,10 +183,7 @@ async def _foreign_names(
         for dependency in spec.dependencies:
             target = dependency.target
             if target not in keys and owners[target] != who.tenant:
-                # Word for word what the engine says of a parent that is not there.
-                text = f"dependencies: there is {task_unknown(target).message}"
-                details = (("dependency", target),) if isinstance(target, str) else ()
-                refused[index] = Refusal(ErrorReason.DEPENDENCY_UNKNOWN, text, details)
+                refused[index] = no_parent(target)
                 break
     return refused
 

@@ -11,12 +11,11 @@ from cronoq_server.engine.events import Found, Submit
 from cronoq_server.engine.ids import pack, shard_of
 from cronoq_server.engine.model import (
     EdgeCondition,
-    ErrorReason,
     ParentScope,
     Refusal,
     TaskRef,
     TaskSpec,
-    no_task_with,
+    no_parent,
 )
 
 
@@ -74,14 +73,14 @@ def plan_edges(
         task_id = state.tasks.keys.get(target) if isinstance(target, str) else target
         owner = owner_of(state, target, task_id, found) if is_limited else None
         if owner is not None and not _is_open_to(event, owner):
-            return _no_parent(target)
+            return no_parent(target)
         if task_id is not None and task_id in state.tasks.live:
             planned.edges.append(OpenEdge(task_id, condition))
             planned.parents.append(task_id)
             continue
         status = _ended_status(state, target, task_id, found)
         if is_limited and not status:
-            return _no_parent(target)
+            return no_parent(target)
         if status is None:
             refusal = _unknown_parent(state, spec, target, planned, condition)
             if refusal is not None:
@@ -178,13 +177,7 @@ def _unknown_parent(
         planned.edges.append(OpenEdge(0, condition, target))
         planned.parents.append(target)
         return None
-    return _no_parent(target)
-
-
-def _no_parent(target: TaskRef) -> Refusal:
-    details = (("dependency", target),) if isinstance(target, str) else ()
-    message = f"dependencies: there is {no_task_with(target)}"
-    return Refusal(ErrorReason.DEPENDENCY_UNKNOWN, message, details)
+    return no_parent(target)
 
 
 def plan_batch_edges(
