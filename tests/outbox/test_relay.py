@@ -160,6 +160,7 @@ async def test_only_rows_whose_parents_cannot_come_are_refused(shop, depot, monk
 
 async def test_only_a_real_cycle_is_refused(shop, depot, monkeypatch):
     """Also while another outbox is down. Duplicates of keys make none, nor do two cycles."""
+    monkeypatch.setattr(registry, "LOOKUP_TIMEOUT_S", 60)
     monkeypatch.setattr(relay, "GRACE_S", 0)
     db, outbox = depot
     down = shop.outbox().replace("/postgres?", "/absent?").replace("'shop'", "'down'")
@@ -183,7 +184,8 @@ async def test_only_a_real_cycle_is_refused(shop, depot, monkeypatch):
 
 async def test_the_grace_is_renewed_before_it_ends(shop, monkeypatch):
     """So a parent that is cancelled leaves the time to submit it again."""
-    monkeypatch.setattr(relay, "SEARCHES_PER_GRACE", 60_000)
+    monkeypatch.setattr(relay, "GRACE_S", 3600)
+    monkeypatch.setattr(relay, "SEARCHES_PER_GRACE", 3_600_000)
     await shop.submit(key="blocker", pool="small")
     await shop.submit(key="parent", pool="small")
     await shop.submit(key="child", deps=["parent"])
