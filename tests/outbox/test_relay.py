@@ -15,11 +15,13 @@ from cronoq_server.config import parse
 from cronoq_server.engine.memory import limits
 from cronoq_server.outbox import database, registry, relay
 from cronoq_server.outbox.claims import Claim
+from cronoq_server.outbox.parents import Node
 from cronoq_server.outbox.schema import install_sql
 from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.stores.postgres.hosts import Instance, Location, store_locations
 from tests.api.conftest import serving
 from tests.outbox.rig import POOLS, eventually, relaying, task_keys
+from tests.sharding.conftest import sharded
 
 
 async def refused(shop):
@@ -159,11 +161,10 @@ async def test_only_rows_whose_parents_cannot_come_are_refused(shop, depot, monk
 
 
 async def test_only_a_real_cycle_is_refused(shop, depot, monkeypatch):
-    """Also while another outbox is down. Duplicates of keys make none, nor do two cycles."""
+    """Duplicates of keys make none, nor do two cycles."""
     monkeypatch.setattr(registry, "LOOKUP_TIMEOUT_S", 60)
     monkeypatch.setattr(relay, "GRACE_S", 0)
     db, outbox = depot
-    down = shop.outbox().replace("/postgres?", "/absent?").replace("'shop'", "'down'")
     for key in "blocker", "held":
         await shop.submit(on=db, key=key, pool="small")
     await shop.submit(key="exists")
@@ -176,7 +177,7 @@ async def test_only_a_real_cycle_is_refused(shop, depot, monkeypatch):
     await shop.submit(key="tail", sequence="t")
     await shop.submit(key="a", deps=["b", "between"])
     await shop.submit(key="b", deps=["a"])
-    async with relaying(POOLS + shop.outbox() + outbox + down) as (_, client):
+    async with relaying(POOLS + shop.outbox() + outbox) as (_, client):
         await shop.drained(left=4)
         assert set(await refused(shop)) == {"head", "a", "b"}
         assert set(await task_keys(client)) == {"blocker", "exists", "tail", "between"}
@@ -206,11 +207,11 @@ async def test_a_search_without_an_answer_is_repeated_within_the_same_grace(shop
     async def answer_the_second(outboxes, name, _):
         (queue,) = outboxes.running[name].relay._queues.values()
         searches.append(dict(queue.deferred))
-        return [] if len(searches) > 1 else [None]
+        return {} if len(searches) > 1 else None
 
     monkeypatch.setattr(relay, "GRACE_S", 0)
     monkeypatch.setattr(registry, "SEARCH_PAUSE_S", 0)
-    monkeypatch.setattr(registry.Outboxes, "waiting_elsewhere", answer_the_second)
+    monkeypatch.setattr(registry.Outboxes, "find_elsewhere", answer_the_second)
     await shop.submit(key="child", deps=["parent"])
     async with relaying(POOLS + shop.outbox()):
         assert await eventually(lambda: refused(shop)) == {"child": "dependency_unknown"}
@@ -218,15 +219,57 @@ async def test_a_search_without_an_answer_is_repeated_within_the_same_grace(shop
     assert first == second
 
 
+async def test_an_outage_of_another_outbox_renews_the_grace(shop, monkeypatch):
+    """Otherwise a child is refused before the application can commit its parent there."""
+    monkeypatch.setattr(relay, "GRACE_S", 3600)
+    monkeypatch.setattr(relay, "SEARCHES_PER_GRACE", 3_600_000)
+    down = shop.outbox().replace("/postgres?", "/absent?").replace("'shop'", "'down'")
+    await shop.submit(key="child", deps=["parent"])
+    async with relaying(POOLS + shop.outbox() + down) as (edge, _):
+        queues = edge.server.api.outboxes.running["shop"].relay._queues
+
+        def since():
+            return [at for queue in queues.values() for at in queue.deferred.values()]
+
+        first = await eventually(since)
+        await eventually(lambda: since() > first)
+
+
+async def test_a_cycle_across_shards_is_refused(shop, monkeypatch):
+    """A row of another shard is no parent to wait for."""
+    monkeypatch.setattr(relay, "GRACE_S", 0)
+    await shop.submit(key="a", deps=["b"], pool="llm")
+    await shop.submit(key="b", deps=["a"])
+    async with sharded(shop.outbox()):
+        await shop.drained()
+        assert set(await refused(shop)) == {"a", "b"}
+
+
+async def test_a_cancelled_row_is_in_no_cycle(shop, monkeypatch):
+    """Its pool is full, so the relay does not get to the row behind it."""
+    monkeypatch.setattr(relay, "GRACE_S", 3600)
+    monkeypatch.setattr(relay, "SEARCHES_PER_GRACE", 3_600_000)
+    await shop.submit(key="head", deps=["child"], sequence="s", pool="small")
+    await shop.submit(key="tail", sequence="s", pool="small")
+    await shop.submit(key="child", deps=["tail"])
+    child = await shop.admin.fetchval("SELECT id FROM cronoq_outbox.tasks WHERE key = 'child'")
+    async with relaying(POOLS + shop.outbox()) as (edge, _):
+        own, nodes = edge.server.api.outboxes.running["shop"].relay, [Node("shop", child, "child")]
+        await eventually(lambda: own._deadlocked(nodes))
+        async with own.batch_lock:
+            await shop.admin.execute("DELETE FROM cronoq_outbox.tasks WHERE key = 'head'")
+            assert not await own._deadlocked(nodes)
+
+
 async def test_a_parent_may_be_admitted_during_the_search_for_it(shop, monkeypatch):
     """It is then in no outbox, although the child's last try has not found its task."""
 
     async def admit_parent(*_):
         await client.submit("job", key="parent")
-        return []
+        return {}
 
     monkeypatch.setattr(relay, "GRACE_S", 0)
-    monkeypatch.setattr(registry.Outboxes, "waiting_elsewhere", admit_parent)
+    monkeypatch.setattr(registry.Outboxes, "find_elsewhere", admit_parent)
     async with relaying(POOLS + shop.outbox()) as (_, client):
         await shop.submit(key="child", deps=["parent"])
         await shop.drained()

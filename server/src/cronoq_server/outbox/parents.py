@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from cronoq_server.graphs import components
-from cronoq_server.outbox.database import Row
+from cronoq_server.outbox.database import Entry, Row
 from cronoq_server.outbox.sequences import Name
 
 
@@ -27,8 +27,10 @@ class Node(NamedTuple):
 class Neighbours(Protocol):
     """All outboxes of a server."""
 
-    async def waiting_elsewhere(self, name: str, keys: Collection[str]) -> list[Node | None]:
-        """The rows with these keys in other outboxes, and None for each that gave no answer."""
+    async def find_elsewhere(
+        self, name: str, keys: Collection[str]
+    ) -> dict[str, list[Entry]] | None:
+        """The rows with these keys in the other outboxes, by outbox; None if one gave no answer."""
 
     def awaited_by(self, node: Node) -> Collection[Node]:
         """What a row waits for; empty if that is no other row, or is not known yet."""
@@ -40,11 +42,13 @@ class Awaited:
     Attributes:
         parents: By id, the rows that the last search has found for a row's missing parent.
         searched_at: By id, the monotonic time of that search.
+        unanswered: The ids for which an outbox did not answer it.
     """
 
     def __init__(self) -> None:
         self.parents: dict[int, Collection[Node]] = {}
         self.searched_at: dict[int, float] = {}
+        self.unanswered: set[int] = set()
         self._sequences: dict[int, Name] = {}
         self._heads: dict[Name, Node] = {}
 
@@ -77,9 +81,7 @@ class Awaited:
         for row in rows:
             name = names.get(row.id)
             if row.id in free:
-                self.parents.pop(row.id, None)
-                self.searched_at.pop(row.id, None)
-                self._sequences.pop(row.id, None)
+                self.forget(row.id)
                 if name:
                     self._heads.pop(name, None)
             elif name:
@@ -87,10 +89,20 @@ class Awaited:
                 if row.id in deferred:
                     self._heads[name] = Node(outbox, row.id, row.key)
 
+    def forget(self, row_id: int) -> None:
+        """Forgets a row that waits for no other any more."""
+        self.parents.pop(row_id, None)
+        self.searched_at.pop(row_id, None)
+        self.unanswered.discard(row_id)
+        name = self._sequences.pop(row_id, None)
+        if name and (head := self._heads.get(name)) and head.id == row_id:
+            del self._heads[name]
+
     def clear(self) -> None:
         """Forgets all rows."""
         self.parents.clear()
         self.searched_at.clear()
+        self.unanswered.clear()
         self._sequences.clear()
         self._heads.clear()
 

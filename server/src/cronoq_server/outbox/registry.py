@@ -190,17 +190,14 @@ class Outboxes:
         claim.pin = self._pins.setdefault((config, self._store_created), claim.pin)
         return Outbox(config, self._admission, claim, self)
 
-    async def waiting_elsewhere(self, name: str, keys: Collection[str]) -> list[Node | None]:
-        """See `Neighbours.waiting_elsewhere`."""
+    async def find_elsewhere(
+        self, name: str, keys: Collection[str]
+    ) -> dict[str, list[Entry]] | None:
+        """See `Neighbours.find_elsewhere`."""
         others = {other: outbox for other, outbox in self.running.items() if other != name}
         answers = await asyncio.gather(*(outbox.search(keys) for outbox in others.values()))
-        nodes: list[Node | None] = []
-        for other, entries in zip(others, answers, strict=True):
-            if entries is None:
-                nodes.append(None)
-            else:
-                nodes += [Node(other, one.id, one.key) for one in entries if not one.reason]
-        return nodes
+        found = {o: rows for o, rows in zip(others, answers, strict=True) if rows is not None}
+        return found if len(found) == len(others) else None
 
     def awaited_by(self, node: Node) -> Collection[Node]:
         """See `Neighbours.awaited_by`."""

@@ -361,6 +361,7 @@ class Relay:
         if 0 < len(positions) < limit:
             for gone in queue.deferred.keys() - {id_ for _, id_ in positions}:  # as by a cancel
                 del queue.deferred[gone]
+                queue.awaited.forget(gone)
             tx, id_ = max(positions)
             queue.cursor = (tx, id_ + 1)
             queue.list_at = now + SCAN_SPACING * min(took, queue.list_took) / SECOND
@@ -511,32 +512,54 @@ class Relay:
                     due[Node(self._config.name, row.id, row.key)] = why
         if not due:
             return set()
-        found, is_complete = await self._search({k for why in due.values() for k in why.parents})
+        found = await self._search({key for why in due.values() for key in why.parents})
+        awaited, ids = queue.awaited, {node.id for node in due}
+        awaited.searched_at |= dict.fromkeys(ids, now)
+        if found is None:
+            # A distant outbox may answer in time only at the second try, over an open connection.
+            queue.deferred |= dict.fromkeys(ids & awaited.unanswered, now)
+            awaited.parents |= dict.fromkeys(ids, ())
+            awaited.unanswered |= ids
+            return ids
+        awaited.unanswered -= ids
         for node, why in due.items():
             # Another of its parents may exist as a task, beside a row that repeats its key.
-            missing = dict(why.refusal.details).get("dependency", "")
-            keys = (missing, *why.parents) if is_complete else (missing,)
-            queue.awaited.parents[node.id] = next((found[k] for k in keys if k in found), ())
-            queue.awaited.searched_at[node.id] = now
-        stuck = deadlocked(due, self._neighbours.awaited_by) if self._neighbours else set()
+            keys = (dict(why.refusal.details).get("dependency", ""), *why.parents)
+            awaited.parents[node.id] = next((found[key] for key in keys if key in found), ())
+        stuck = await self._deadlocked(due)
         for node in due:
             since = queue.deferred.setdefault(node.id, now)
-            if queue.awaited.parents[node.id] and node not in stuck:
+            if awaited.parents[node.id] and node not in stuck:
                 queue.deferred[node.id] = now
-            elif now - since > GRACE_S and (is_complete or node in stuck):
+            elif now - since > GRACE_S:
                 queue.orphans.add(node.id)
-        return {node.id for node in due}
+        return ids
 
-    async def _search(self, keys: Collection[str]) -> tuple[dict[str, list[Node]], bool]:
-        """The waiting rows with these keys, and whether all outboxes have answered."""
-        name, entries = self._config.name, await self._database.find(keys)
-        nodes: list[Node | None] = [Node(name, e.id, e.key) for e in entries if not e.reason]
+    async def _deadlocked(self, nodes: Collection[Node]) -> set[Node]:
+        """See `deadlocked`. A row that was cancelled since its last batch is in no cycle."""
+        if self._neighbours is None:
+            return set()
+        awaited_by = self._neighbours.awaited_by
+        if not (stuck := deadlocked(nodes, awaited_by)):
+            return stuck
+        found = await self._search({node.key for node in stuck}) or {}
+        gone = stuck.difference(*found.values())
+        return stuck & deadlocked(nodes, lambda node: () if node in gone else awaited_by(node))
+
+    async def _search(self, keys: Collection[str]) -> dict[str, list[Node]] | None:
+        """This shard's waiting rows with these keys; None unless all outboxes have answered."""
+        name = self._config.name
+        answers = {name: await self._database.find(keys)}
         if self._neighbours is not None:
-            nodes += await self._neighbours.waiting_elsewhere(name, keys)
+            if (elsewhere := await self._neighbours.find_elsewhere(name, keys)) is None:
+                return None
+            answers |= elsewhere
         found: dict[str, list[Node]] = {}
-        for node in filter(None, nodes):
-            found.setdefault(node.key, []).append(node)
-        return found, None not in nodes
+        for outbox, entries in answers.items():
+            for entry in entries:
+                if not entry.reason and self._admission.queue_of(entry.pool) is not None:
+                    found.setdefault(entry.key, []).append(Node(outbox, entry.id, entry.key))
+        return found
 
     def _note_down(self, error: Exception) -> None:
         defect = None if isinstance(error, OutboxError) else error
