@@ -67,7 +67,8 @@ var (
 	ErrTaskUnknown = under(ErrNotFound, ReasonTaskUnknown)
 	// ErrPoolUnknown: No such pool. It wraps ErrNotFound.
 	ErrPoolUnknown = under(ErrNotFound, ReasonPoolUnknown)
-	// ErrDependencyUnknown: A dependency names a task that does not exist. It wraps ErrNotFound.
+	// ErrDependencyUnknown: A dependency names a task that does not exist. Metadata `dependency` is its
+	// key, if it was named by one. It wraps ErrNotFound.
 	ErrDependencyUnknown = under(ErrNotFound, ReasonDependencyUnknown)
 	// ErrScheduleUnknown: No such schedule, or one in a pool that the caller may not use. It wraps
 	// ErrNotFound.

@@ -24,7 +24,7 @@ def test_a_lost_attempt_is_fenced_and_its_report_ignored(skipped_epochs: int) ->
     world.settings = replace(world.settings, epoch=world.settings.epoch + skipped_epochs)
     world.crash()
     world.joined[old] = before
-    session = world.resume(old, lost.lease)
+    session = world.resume(old, lost.lease, slots=2)
     again = world.lease(session)
     assert (again.task_id, again.attempt) == (task, lost.attempt)
     assert again.lease > lost.lease

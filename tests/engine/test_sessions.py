@@ -354,17 +354,47 @@ def test_token_that_does_not_fit_adopts_nothing(wrong: str) -> None:
     assert world.engine._state.tasks.live[task].session == old
 
 
-def test_token_adopts_nothing_a_lease_ttl_after_a_failover() -> None:
-    """EN-64: the worker came too late; the attempt counts as used."""
+@pytest.mark.parametrize("expired", ["before", "after"])
+def test_handler_of_an_expired_lease_keeps_its_slot_over_a_failover(expired: str) -> None:
+    """EN-64: the worker came too late, so the attempt counts as used. Its handler may hang."""
     world, old, task = running()
-    lease = world.lease(old).lease
+    lease, ttl = world.lease(old).lease, world.settings.pools[0].lease_ttl
+    if expired == "before":
+        world.advance(ttl)
     world.crash()
-    world.advance(world.settings.pools[0].lease_ttl)
+    world.advance(ttl)
     new = world.resume(old, lease)
-    answer = world.joined[new]
-    assert isinstance(answer, effects.Joined)
-    assert answer.adopted == ()
-    assert world.status(task) == Status.RETRYING
+    assert world.joined[new].adopted == (lease,)
+    assert [aborted for aborted, _ in world.aborts[new]] == [lease]
+    world.advance(ttl)
+    assert (world.status(task), world.view(task).attempt) == (Status.READY, 1)
+    world.report(new, Completed(lease, b"late", ""))
+    assert (world.status(task), world.view(task).attempt) == (Status.RUNNING, 2)
+
+
+def test_forgotten_lease_keeps_its_slot_beside_a_recovered_one() -> None:
+    """EN-64: only the recovered one goes on."""
+    world, old, _ = running(slots=2)
+    expired, ttl = world.lease(old).lease, world.settings.pools[0].lease_ttl
+    world.advance(ttl // 2)
+    world.add(spec())
+    kept = max(world.out[old])
+    world.advance(ttl // 2)
+    world.crash()
+    new = world.resume(old, expired, kept, slots=2)
+    assert set(world.joined[new].adopted) == {expired, kept}
+    assert [aborted for aborted, _ in world.aborts[new]] == [expired]
+    assert world.status(world.add(spec())) == Status.READY
+
+
+def test_no_forgotten_lease_is_adopted_after_a_restore() -> None:
+    """WP-34: a worker with a lease from this leader's future has to reset its `last_lease`."""
+    world, old, _ = running()
+    lease = world.lease(old).lease
+    world.advance(world.settings.pools[0].lease_ttl)
+    world.crash()
+    new = world.resume(old, lease, lease + (5 << 40))
+    assert world.joined[new].adopted == ()
 
 
 def test_resume_before_the_release_of_a_lease() -> None:

@@ -104,7 +104,8 @@ const (
 	ErrorReason_ERROR_REASON_TASK_UNKNOWN ErrorReason = 21
 	// NOT_FOUND, 404: no such pool.
 	ErrorReason_ERROR_REASON_POOL_UNKNOWN ErrorReason = 22
-	// NOT_FOUND, 404: a dependency names a task that does not exist.
+	// NOT_FOUND, 404: a dependency names a task that does not exist. Metadata `dependency` is its key,
+	// if it was named by one.
 	ErrorReason_ERROR_REASON_DEPENDENCY_UNKNOWN ErrorReason = 23
 	// NOT_FOUND, 404: no such schedule, or one in a pool that the caller may not use.
 	ErrorReason_ERROR_REASON_SCHEDULE_UNKNOWN ErrorReason = 24

@@ -521,7 +521,7 @@ func (x *Register) GetProposal() *Resume {
 // The disconnected session that a worker wants to resume.
 type Resume struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// From the Registered of that session. One that is wrong or too old adopts nothing.
+	// From the Registered of that session. One that is wrong or too old resumes no attempt.
 	SessionToken []byte `protobuf:"bytes,1,opt,name=session_token,json=sessionToken,proto3" json:"session_token,omitempty"`
 	// Every lease, running or finished, whose report has no receipt yet.
 	Leases []uint64 `protobuf:"varint,2,rep,packed,name=leases,proto3" json:"leases,omitempty"`

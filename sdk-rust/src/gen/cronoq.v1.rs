@@ -2893,7 +2893,8 @@ pub enum ErrorReason {
     TaskUnknown = 21,
     /// NOT_FOUND, 404: no such pool.
     PoolUnknown = 22,
-    /// NOT_FOUND, 404: a dependency names a task that does not exist.
+    /// NOT_FOUND, 404: a dependency names a task that does not exist. Metadata `dependency` is its key,
+    /// if it was named by one.
     DependencyUnknown = 23,
     /// NOT_FOUND, 404: no such schedule, or one in a pool that the caller may not use.
     ScheduleUnknown = 24,
@@ -4282,7 +4283,7 @@ pub struct Register {
 /// The disconnected session that a worker wants to resume.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Resume {
-    /// From the Registered of that session. One that is wrong or too old adopts nothing.
+    /// From the Registered of that session. One that is wrong or too old resumes no attempt.
     #[prost(bytes="bytes", tag="1")]
     pub session_token: ::prost::bytes::Bytes,
     /// Every lease, running or finished, whose report has no receipt yet.

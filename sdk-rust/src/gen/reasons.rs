@@ -23,7 +23,7 @@ reasons! {
     KeyInUse, "key_in_use", Conflict, "Another task holds the key, such as a live one that prevents a redrive.", "Another task holds the key, such as a live one that prevents a redrive.";
     TaskUnknown, "task_unknown", NotFound, "No such task, or one in a pool that the caller may not use.", "No such task, or one in a pool that the caller may not use.";
     PoolUnknown, "pool_unknown", NotFound, "No such pool.", "No such pool.";
-    DependencyUnknown, "dependency_unknown", NotFound, "A dependency names a task that does not exist.", "A dependency names a task that does not exist.";
+    DependencyUnknown, "dependency_unknown", NotFound, "A dependency names a task that does not exist.", "A dependency names a task that does not exist. Metadata `dependency` is its key, if it was named by one.";
     ScheduleUnknown, "schedule_unknown", NotFound, "No such schedule, or one in a pool that the caller may not use.", "No such schedule, or one in a pool that the caller may not use.";
     ResourceNotFound, "resource_not_found", NotFound, "An administrative call names a resource that does not exist.", "An administrative call names a resource that does not exist.";
     ReservationConflict, "reservation_conflict", Conflict, "The pool is fully reserved at the time of a fixed start.", "The pool is fully reserved at the time of a fixed start.";

@@ -168,7 +168,7 @@ export class PoolUnknownError extends NotFoundError {
   static override readonly defaultMessage: string = "No such pool.";
 }
 
-/** A dependency names a task that does not exist. */
+/** A dependency names a task that does not exist. Metadata `dependency` is its key, if it was named by one. */
 export class DependencyUnknownError extends NotFoundError {
   static override readonly errorName: string = "DependencyUnknownError";
   static override readonly defaultReason: ErrorReason = "dependency_unknown";

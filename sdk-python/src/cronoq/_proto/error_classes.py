@@ -149,7 +149,10 @@ class PoolUnknownError(NotFoundError):
 
 
 class DependencyUnknownError(NotFoundError):
-    """A dependency names a task that does not exist."""
+    """A dependency names a task that does not exist.
+
+    Metadata `dependency` is its key, if it was named by one.
+    """
 
     default_reason = ErrorReason.DEPENDENCY_UNKNOWN
 

@@ -101,7 +101,9 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_POOL_UNKNOWN: _ErrorReason.ValueType  # 22
     """NOT_FOUND, 404: no such pool."""
     ERROR_REASON_DEPENDENCY_UNKNOWN: _ErrorReason.ValueType  # 23
-    """NOT_FOUND, 404: a dependency names a task that does not exist."""
+    """NOT_FOUND, 404: a dependency names a task that does not exist. Metadata `dependency` is its key,
+    if it was named by one.
+    """
     ERROR_REASON_SCHEDULE_UNKNOWN: _ErrorReason.ValueType  # 24
     """NOT_FOUND, 404: no such schedule, or one in a pool that the caller may not use."""
     ERROR_REASON_RESOURCE_NOT_FOUND: _ErrorReason.ValueType  # 25
@@ -238,7 +240,9 @@ ERROR_REASON_TASK_UNKNOWN: ErrorReason.ValueType  # 21
 ERROR_REASON_POOL_UNKNOWN: ErrorReason.ValueType  # 22
 """NOT_FOUND, 404: no such pool."""
 ERROR_REASON_DEPENDENCY_UNKNOWN: ErrorReason.ValueType  # 23
-"""NOT_FOUND, 404: a dependency names a task that does not exist."""
+"""NOT_FOUND, 404: a dependency names a task that does not exist. Metadata `dependency` is its key,
+if it was named by one.
+"""
 ERROR_REASON_SCHEDULE_UNKNOWN: ErrorReason.ValueType  # 24
 """NOT_FOUND, 404: no such schedule, or one in a pool that the caller may not use."""
 ERROR_REASON_RESOURCE_NOT_FOUND: ErrorReason.ValueType  # 25

@@ -290,7 +290,7 @@ class Resume(_message.Message):
     LEASES_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
     session_token: _builtins.bytes
-    """From the Registered of that session. One that is wrong or too old adopts nothing."""
+    """From the Registered of that session. One that is wrong or too old resumes no attempt."""
     number: _builtins.int
     """Higher in each Register of this worker, so that one that arrives late displaces no later stream.
     0: not counted.

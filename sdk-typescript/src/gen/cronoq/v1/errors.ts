@@ -97,7 +97,10 @@ export enum ErrorReason {
   TASK_UNKNOWN = 21,
   /** POOL_UNKNOWN - NOT_FOUND, 404: no such pool. */
   POOL_UNKNOWN = 22,
-  /** DEPENDENCY_UNKNOWN - NOT_FOUND, 404: a dependency names a task that does not exist. */
+  /**
+   * DEPENDENCY_UNKNOWN - NOT_FOUND, 404: a dependency names a task that does not exist. Metadata `dependency` is its key,
+   * if it was named by one.
+   */
   DEPENDENCY_UNKNOWN = 23,
   /** SCHEDULE_UNKNOWN - NOT_FOUND, 404: no such schedule, or one in a pool that the caller may not use. */
   SCHEDULE_UNKNOWN = 24,

@@ -183,7 +183,7 @@ export interface Register_LabelsEntry {
 
 /** The disconnected session that a worker wants to resume. */
 export interface Resume {
-  /** From the Registered of that session. One that is wrong or too old adopts nothing. */
+  /** From the Registered of that session. One that is wrong or too old resumes no attempt. */
   sessionToken: Uint8Array;
   /** Every lease, running or finished, whose report has no receipt yet. */
   leases: bigint[];

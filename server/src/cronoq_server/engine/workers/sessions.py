@@ -9,6 +9,7 @@ drain, that uses no attempt, unless the task has only one.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from hashlib import blake2b
 
 from cronoq_server.engine.core.records import (
@@ -41,6 +42,8 @@ REPORT_GRACE = 2 * SECOND
 
 RESEND_GRACE = SECOND
 """Time to resend a result after a resume; the stream prolongs it while `Joined` is on its way."""
+
+_ENDED = "the attempt was cancelled, timed out or lost its lease"
 
 
 def joined(unit: UnitOfWork, event: WorkerJoined) -> None:
@@ -158,9 +161,13 @@ def _resume(unit: UnitOfWork, session: Session, event: WorkerJoined) -> tuple[in
     # That needs a numbered registration, or a late one could displace the new session.
     if number is not None or (resume.number and len(resume.token) == len(event.token)):
         session.token, session.resume_number = resume.token, resume.number
-    if number is None:
-        return ()
-    old = state.workers.sessions[number]
+    old = None if number is None else state.workers.sessions[number]
+    adopted = []
+    if old is None or old.is_recovered:
+        adopted = _resume_forgotten(unit, session, resume.leases)
+    if old is None:
+        session.last_lease = max(adopted, default=0)
+        return tuple(adopted)
     if old.connected:
         _disconnect(unit, old, is_clean=False)
         unit.effects.append(Dropped(old.number))
@@ -169,7 +176,6 @@ def _resume(unit: UnitOfWork, session: Session, event: WorkerJoined) -> tuple[in
     if old.is_recovered:  # the store does not have it, and `give_back` depends on it
         old.prefetch = session.prefetch
     named = set(resume.leases)
-    adopted = []
     for lease in list(old.leases):
         attempt = old.leases[lease]
         if lease not in named:
@@ -233,9 +239,25 @@ def _resume_aborted(unit: UnitOfWork, old: Session, session: Session, named: set
             renew_permits(unit, session, lease)
         elif lease in old.named_at:
             session.named_at[lease] = old.named_at[lease]
-        unit.abort(session, lease, "the attempt was cancelled, timed out or lost its lease")
+        unit.abort(session, lease, _ENDED)
         adopted.append(lease)
     return adopted
+
+
+def _resume_forgotten(unit: UnitOfWork, session: Session, named: Sequence[int]) -> list[int]:
+    """Adopts and aborts the leases of earlier leaders that the store no longer has; returns them.
+
+    Their handlers may still fill slots. If a named lease is not below this leader's ids, the
+    store has gone back in time, and the worker has to reset its `last_lease` (WP-34).
+    """
+    workers = unit.state.workers
+    if not all(map(workers.is_of_earlier_leader, named)):
+        return []
+    forgotten = workers.held_by_nobody(named)
+    for lease in forgotten:
+        session.stuck[lease] = None
+        unit.abort(session, lease, _ENDED)
+    return forgotten
 
 
 def lost(unit: UnitOfWork, event: WorkerLost) -> None:

@@ -70,7 +70,7 @@ class Workers:
         self._aborted_early: dict[int, HeldPermits] = {}
         self._last_down: dict[str, int] = {}  # session numbers by pool
         self._lost_requests: Counter[str] = Counter()  # by pool
-        self._last_lease = max(ids.lease_base(epoch, shard), lease_floor)
+        self._lease_base = self._last_lease = max(ids.lease_base(epoch, shard), lease_floor)
         self._stalled: Duration = 0
         self._is_stopping = self._is_resting = False
         self.sessions: Final[Mapping[int, Session]] = self._sessions
@@ -139,6 +139,15 @@ class Workers:
         """The attempt that holds a lease, in whichever session."""
         return next((s.leases[lease] for s in self._sessions.values() if lease in s.leases), None)
 
+    def held_by_nobody(self, leases: Iterable[int]) -> list[int]:
+        """Those of these leases that no session has, running or aborted, in ascending order."""
+        left = set(leases)
+        for session in self._sessions.values():
+            if not left:
+                break
+            left -= (session.leases.keys() & left) | (session.stuck.keys() & left)
+        return sorted(left)
+
     def is_prefetched(self, task: Task) -> bool:
         """Whether a task has a lease that only waits in its worker."""
         return bool(task.lease) and task.lease in self._sessions[task.session].waiting
@@ -174,6 +183,10 @@ class Workers:
     def newest_lease(self) -> int:
         """Every later lease has a higher id."""
         return self._last_lease
+
+    def is_of_earlier_leader(self, lease: int) -> bool:
+        """Whether a lease id lies below all of this leadership."""
+        return lease <= self._lease_base
 
     def take_leases(self, count: int) -> range:
         """The ids of the next leases."""
