@@ -221,6 +221,7 @@ async def test_a_search_without_an_answer_is_repeated_within_the_same_grace(shop
 
 async def test_an_outage_of_another_outbox_renews_the_grace(shop, monkeypatch):
     """Otherwise a child is refused before the application can commit its parent there."""
+    monkeypatch.setattr(relay, "OUTAGE_S", 0)
     monkeypatch.setattr(relay, "GRACE_S", 3600)
     monkeypatch.setattr(relay, "SEARCHES_PER_GRACE", 3_600_000)
     down = shop.outbox().replace("/postgres?", "/absent?").replace("'shop'", "'down'")
@@ -243,6 +244,18 @@ async def test_a_cycle_across_shards_is_refused(shop, monkeypatch):
     async with sharded(shop.outbox()):
         await shop.drained()
         assert set(await refused(shop)) == {"a", "b"}
+
+
+async def test_a_cycle_through_a_repeated_key_is_refused(shop, monkeypatch):
+    """A search does not find the second row with the key, but that is not cancelled."""
+    monkeypatch.setattr(relay, "GRACE_S", 0)
+    await shop.submit(key="head", deps=["child"])
+    await shop.submit(key="head", deps=["child"], sequence="s")
+    await shop.submit(key="tail", sequence="s")
+    await shop.submit(key="child", deps=["tail"])
+    async with relaying(POOLS + shop.outbox()) as (_, client):
+        await shop.drained()
+        assert "tail" in await task_keys(client)
 
 
 async def test_a_cancelled_row_is_in_no_cycle(shop, monkeypatch):

@@ -42,13 +42,13 @@ class Awaited:
     Attributes:
         parents: By id, the rows that the last search has found for a row's missing parent.
         searched_at: By id, the monotonic time of that search.
-        unanswered: The ids for which an outbox did not answer it.
+        unanswered_since: By id, since when an outbox has answered no search.
     """
 
     def __init__(self) -> None:
         self.parents: dict[int, Collection[Node]] = {}
         self.searched_at: dict[int, float] = {}
-        self.unanswered: set[int] = set()
+        self.unanswered_since: dict[int, float] = {}
         self._sequences: dict[int, Name] = {}
         self._heads: dict[Name, Node] = {}
 
@@ -93,7 +93,7 @@ class Awaited:
         """Forgets a row that waits for no other any more."""
         self.parents.pop(row_id, None)
         self.searched_at.pop(row_id, None)
-        self.unanswered.discard(row_id)
+        self.unanswered_since.pop(row_id, None)
         name = self._sequences.pop(row_id, None)
         if name and (head := self._heads.get(name)) and head.id == row_id:
             del self._heads[name]
@@ -102,7 +102,7 @@ class Awaited:
         """Forgets all rows."""
         self.parents.clear()
         self.searched_at.clear()
-        self.unanswered.clear()
+        self.unanswered_since.clear()
         self._sequences.clear()
         self._heads.clear()
 

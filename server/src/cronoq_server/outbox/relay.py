@@ -49,6 +49,8 @@ GRACE_S: Final = 60.0
 """How long a row with an unknown pool, resource or dependency is retried."""
 SEARCHES_PER_GRACE: Final = 12
 """How often the outboxes are searched for a row's parents meanwhile."""
+OUTAGE_S: Final = 15.0
+"""After this long without an answer, searches renew a grace; a distant outbox misses single ones."""
 COUNT_EVERY_S: Final = 5.0
 COUNT_MAX: Final = 100_000
 KEYS_READ_MAX: Final = 10_000
@@ -516,13 +518,13 @@ class Relay:
         awaited, ids = queue.awaited, {node.id for node in due}
         awaited.searched_at |= dict.fromkeys(ids, now)
         if found is None:
-            # A distant outbox may answer in time only at the second try, over an open connection.
-            queue.deferred |= dict.fromkeys(ids & awaited.unanswered, now)
-            awaited.parents |= dict.fromkeys(ids, ())
-            awaited.unanswered |= ids
+            for id_ in ids:
+                awaited.parents[id_] = ()
+                if now - awaited.unanswered_since.setdefault(id_, now) >= OUTAGE_S:
+                    queue.deferred[id_] = now
             return ids
-        awaited.unanswered -= ids
         for node, why in due.items():
+            awaited.unanswered_since.pop(node.id, None)
             # Another of its parents may exist as a task, beside a row that repeats its key.
             keys = (dict(why.refusal.details).get("dependency", ""), *why.parents)
             awaited.parents[node.id] = next((found[key] for key in keys if key in found), ())
@@ -543,7 +545,12 @@ class Relay:
         if not (stuck := deadlocked(nodes, awaited_by)):
             return stuck
         found = await self._search({node.key for node in stuck}) or {}
-        gone = stuck.difference(*found.values())
+        # A search finds only the first of the rows that repeat a key.
+        gone = {
+            node
+            for node in stuck
+            if not any(o.outbox == node.outbox and o.id <= node.id for o in found.get(node.key, ()))
+        }
         return stuck & deadlocked(nodes, lambda node: () if node in gone else awaited_by(node))
 
     async def _search(self, keys: Collection[str]) -> dict[str, list[Node]] | None:
