@@ -397,6 +397,14 @@ def test_no_forgotten_lease_is_adopted_after_a_restore() -> None:
     assert world.joined[new].adopted == ()
 
 
+def test_last_lease_from_before_a_restore_loses_no_lease() -> None:
+    """WP-34: a heartbeat that crosses a new lease must not have it sent twice."""
+    world, session, task = running()
+    lease = world.lease(session).lease
+    world.beat(session, last=lease + (5 << 40))
+    assert world.engine._state.tasks.live[task].lease == lease
+
+
 def test_resume_before_the_release_of_a_lease() -> None:
     """EN-63: the clocks of an adopted lease start when its step is out, under its new session."""
     world = World()

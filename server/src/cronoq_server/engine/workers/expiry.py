@@ -107,6 +107,8 @@ def _find_lost(unit: UnitOfWork, session: Session, event: HeartbeatsRead) -> Non
     """Leases that were read but are neither named nor reported were lost on their way."""
     named = set(event.leases)
     last = event.last_lease
+    if last > unit.state.workers.newest_lease:  # from before a restore, so it proves nothing
+        last = max(named, default=0)
     for lease in [x for x in session.leases if x <= last and x not in named]:
         give_back(unit, session, session.leases[lease])
     for lease in [x for x in session.stuck if x <= last and x not in named]:
