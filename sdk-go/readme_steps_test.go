@@ -18,7 +18,7 @@ var Ship = cronoq.NewKind[string, string]("ship")
 
 func order(ctx context.Context, item string) (string, error) {
 	receipt, err := cronoq.Step(ctx, "charge", func(context.Context) (string, error) {
-		return "paid " + item, nil // Never runs again once it is recorded.
+		return "paid " + item, nil // No retry repeats it once it is recorded.
 	})
 	if err != nil {
 		return "", err

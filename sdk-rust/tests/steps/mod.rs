@@ -15,7 +15,7 @@ const DAY: Duration = Duration::from_hours(24);
 
 // docs: steps
 async fn order(attempt: Attempt, item: String) -> Result<String, HandlerError> {
-    // Never runs again once it is recorded.
+    // No retry repeats it once it is recorded.
     let receipt = attempt.step("charge", || async { Ok(format!("paid {item}")) }).await?;
     let address: String = match attempt.receive("address").timeout(3 * DAY).await {
         Err(JournalError::ReceiveTimeout(_)) => return Ok("no address".to_owned()),
