@@ -50,7 +50,7 @@ GRACE_S: Final = 60.0
 SEARCHES_PER_GRACE: Final = 12
 """How often the outboxes are searched for a row's parents meanwhile."""
 OUTAGE_S: Final = 15.0
-"""After this long without an answer, searches renew a grace; a distant outbox misses single ones."""
+"""Searches renew a grace after this long without an answer; a distant outbox misses some."""
 COUNT_EVERY_S: Final = 5.0
 COUNT_MAX: Final = 100_000
 KEYS_READ_MAX: Final = 10_000
