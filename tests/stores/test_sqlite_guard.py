@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import resource
 import shutil
 import sqlite3
 import sys
@@ -167,6 +168,40 @@ async def test_a_removed_log_is_saved_although_a_reader_has_made_an_empty_one(pa
         copy = shutil.copy(path, path.with_name("copy.db"))
     async with store_at(copy) as store:
         assert ids((await recovered(store, await lead(store))).live) == [1]
+
+
+async def test_a_log_that_is_removed_from_a_full_disk_is_saved_once_there_is_room(path) -> None:
+    """Until then the server must not exit, since only it has the log open."""
+    async with store_at(path) as store:
+        term = await lead(store)
+        await store.commit(term, batch(1, inserted(1)))
+        with no_room():
+            with pytest.raises(Unavailable):
+                await store.commit(term, batch(2, inserted(2)))
+            journal_paths(path)[0].unlink()
+            with pytest.raises(Fenced):
+                await store.commit(term, batch(2, inserted(2)))
+            with pytest.raises(Unavailable, match="do not stop"):
+                await acquire(store)
+        with pytest.raises(Unusable, match="was removed"):
+            await acquire(store)
+        copy = shutil.copy(path, path.with_name("copy.db"))
+    with closing(sqlite3.connect(copy)) as db:
+        db.execute("UPDATE cronoq_leader SET holder = NULL, expires_at = 0, process = NULL")
+        db.commit()
+    async with store_at(copy) as store:
+        assert ids((await recovered(store, await lead(store))).live) == [1]
+
+
+@contextmanager
+def no_room() -> Iterator[None]:
+    """Makes this process's writes fail beyond a file's first page."""
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (4096, limits[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
 
 
 async def test_the_loss_of_both_journals_to_another_program_is_reported(path: Path) -> None:

@@ -83,7 +83,7 @@ from cronoq_server.stores.sqlite.pruning import Pruning, stored_sizes
 from cronoq_server.stores.sqlite.rows import write_batch
 from cronoq_server.stores.sqlite.servers import report_server
 from cronoq_server.stores.sqlite.sql import SALVAGED
-from cronoq_server.stores.sqlite.thread import DbThread, Work, transaction
+from cronoq_server.stores.sqlite.thread import DbThread, Work, checkpoint, transaction
 from cronoq_server.stores.sqlite.vacuum import vacuum
 from cronoq_server.stores.threads import in_thread
 
@@ -208,7 +208,7 @@ class SqliteStore:
 
     def _acquire(self, db: sqlite3.Connection, holder: str, since: Instant) -> Leadership | None:
         settings, clock = self._settings, self._clock
-        self._guard.verify()
+        self._verify_before_leading(db)
         seen = read_lease(db)
         if not self._observer.may_take(seen, clock.wall(), clock.mono()):
             try:
@@ -247,6 +247,19 @@ class SqliteStore:
         term.lineage, term.store_created = lineage, created
         term.renewed_at = term.truncated_at = term.statistics_checked_at = clock.mono()
         return term
+
+    def _verify_before_leading(self, db: sqlite3.Connection) -> None:
+        """Like `FileGuard.verify`, but keeps the process from ending with a removed log unsaved."""
+        guard = self._guard
+        try:
+            guard.verify()
+        except JournalLost as error:
+            if guard.has_lost_log() and not guard.has_foreign_journal() and (why := checkpoint(db)):
+                raise Unavailable(
+                    f"the log of {guard.path} was removed, and cannot be saved yet ({why}): make "
+                    "room or end other readers, but do not stop this server: it has the only copy"
+                ) from error
+            raise
 
     async def check(self, term: SqliteLeadership) -> None:
         """See `Leadership.check`."""
@@ -634,10 +647,9 @@ def _save_log(db: sqlite3.Connection, term: SqliteLeadership) -> str:
     try:
         with transaction(db):
             _release(db, term)
-        ((is_busy, _, _),) = db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
     except sqlite3.Error as error:
         return str(error)
-    return "database is locked" if is_busy else ""
+    return checkpoint(db)
 
 
 def _release(db: sqlite3.Connection, term: SqliteLeadership) -> None:

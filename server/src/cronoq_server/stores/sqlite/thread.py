@@ -136,14 +136,22 @@ class DbThread:
 
     def _tidy(self, error: sqlite3.Error) -> None:
         extended = getattr(error, "sqlite_errorcode", 0)
-        if self._db is not None and extended in _NO_ROOM:
-            # The log may be what fills the disk, and SQLite checkpoints only after a commit.
-            with suppress(sqlite3.Error):
-                self._db.execute("PRAGMA busy_timeout = 0")  # the connection is closed below
-                self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
-        code = extended & 0xFF  # the primary code
-        is_stuck = self._db is not None and self._db.in_transaction
-        if is_stuck or code not in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_INTERRUPT):
+        if self._db is None or self._db.in_transaction:
+            self._disconnect()
+        elif extended in _NO_ROOM:
+            # It stays open: should someone delete the log to make room, only it can save that.
+            self._empty_log(self._db)
+        elif extended & 0xFF not in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_INTERRUPT):  # primary code
+            self._disconnect()
+
+    def _empty_log(self, db: sqlite3.Connection) -> None:
+        """The log may be what fills the disk, and SQLite checkpoints only after a commit."""
+        try:
+            (timeout_ms,) = db.execute("PRAGMA busy_timeout").fetchone()
+            db.execute("PRAGMA busy_timeout = 0")
+            checkpoint(db)
+            db.execute(f"PRAGMA busy_timeout = {timeout_ms}")
+        except sqlite3.Error:
             self._disconnect()
 
     def _disconnect(self) -> None:
@@ -160,6 +168,15 @@ def _resolve(job: _Job[Any], result: object, failure: BaseException | None) -> N
         job.future.set_result(result)
     else:
         job.future.set_exception(failure)
+
+
+def checkpoint(db: sqlite3.Connection) -> str:
+    """Moves the log into the database; returns why that failed, or an empty string."""
+    try:
+        ((is_busy, _, _),) = db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+    except sqlite3.Error as error:
+        return str(error)
+    return "database is locked" if is_busy else ""
 
 
 @contextmanager
