@@ -6,6 +6,7 @@ Rules a change must keep:
 2. Work that is cancelled is interrupted, and waited for: when `run` returns, it has no effect any
    more, or has had all of it.
 3. After an error that leaves doubt about a connection it is closed; the next work opens another.
+   A write that was rolled back for lack of room leaves none.
 """
 
 from __future__ import annotations
