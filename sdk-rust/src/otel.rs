@@ -33,6 +33,9 @@ use crate::options::{OnSubmit, OnSubmitted, Submission};
 use crate::steps::spans::end_span;
 use crate::worker::handlers::{Interceptor, Next};
 
+const FIELDS_MAX: usize = 8;
+const FIELD_BYTES_MAX: usize = 1024;
+
 /// The trace context of the current span: the option `trace_context` of a client that makes no
 /// spans of its submissions.
 #[must_use]
@@ -44,6 +47,16 @@ fn carried(context: &Context) -> BTreeMap<String, String> {
     let mut carrier: HashMap<String, String> = HashMap::new();
     with_propagator(|propagator| propagator.inject_context(context, &mut carrier));
     carrier.into_iter().collect()
+}
+
+/// Leaves out baggage for which the server would refuse a submission.
+fn carried_within_limits(context: &Context) -> BTreeMap<String, String> {
+    let fields = carried(context);
+    if fields.len() <= FIELDS_MAX && fields.values().all(|value| value.len() <= FIELD_BYTES_MAX) {
+        return fields;
+    }
+    ::tracing::warn!("the baggage is too large for a task's trace context, and is left out");
+    carried(&Context::new().with_remote_span_context(context.span().span_context().clone()))
 }
 
 /// The option `on_submit` of a client that makes a span of each submission. Many tasks that are
@@ -63,8 +76,8 @@ pub fn submitting() -> OnSubmit {
                 KeyValue::new("messaging.system", "cronoq"),
             ])
             .start_with_context(&tracer, &Context::current());
-        let context = Context::new().with_span(span);
-        submission.trace_context = Some(carried(&context));
+        let context = Context::current().with_span(span);
+        submission.trace_context = Some(carried_within_limits(&context));
         let ended: OnSubmitted = Box::new(move |submission, error| {
             let span = context.span();
             describe_submission(&span, submission);

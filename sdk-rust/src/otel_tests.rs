@@ -1,7 +1,9 @@
 //! Spans of attempts, collected in memory.
 
+use opentelemetry::baggage::BaggageExt as _;
+use opentelemetry::propagation::TextMapCompositePropagator;
 use opentelemetry::trace::{SpanId, TraceId};
-use opentelemetry_sdk::propagation::TraceContextPropagator;
+use opentelemetry_sdk::propagation::{BaggagePropagator, TraceContextPropagator};
 use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider, SpanData};
 
 use super::*;
@@ -74,6 +76,21 @@ fn submissions_are_spans() {
     assert!(!context_of::<&str>([]).has_active_span(), "the current span is not a task's");
 }
 
+fn baggage_is_sent_if_it_fits() {
+    global::set_text_map_propagator(TextMapCompositePropagator::new(vec![
+        Box::new(TraceContextPropagator::new()),
+        Box::new(BaggagePropagator::new()),
+    ]));
+    for (value, sent) in [("ann".to_owned(), Some("user=ann")), ("a".repeat(2000), None)] {
+        let _current = Context::current_with_baggage([KeyValue::new("user", value)]).attach();
+        let mut submission = Submission { operation: "submit", ..Submission::default() };
+        submitting()(&mut submission)(&submission, None);
+        let fields = submission.trace_context.unwrap();
+        assert_eq!(fields.get("baggage").map(String::as_str), sent);
+        assert!(fields.contains_key("traceparent"));
+    }
+}
+
 /// An attempt is a trace of its own, linked to its submitter's; it records a failure. A submission is
 /// a span, whose context goes along. The globals are shared, so this is one test.
 #[tokio::test]
@@ -97,6 +114,7 @@ async fn submissions_are_spans_and_attempts_are_linked_to_them() {
     assert!(carrier["traceparent"].contains(&trace));
     a_panic_is_an_error().await;
     submissions_are_spans();
+    baggage_is_sent_if_it_fits();
     steps_are_spans_and_suspension_is_no_error().await;
     a_stop_is_recorded().await;
 }
