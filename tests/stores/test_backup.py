@@ -160,6 +160,14 @@ def test_a_backup_succeeds_although_nobody_reads_its_output(folder):
     assert (folder / "copy.db").exists()
 
 
+def test_a_name_that_a_restore_moves_aside_is_warned_of(folder, capsys):
+    """Only in the store's own folder."""
+    assert back_up(folder, "queue.db.bak") == 0
+    assert "a restore moves" not in capsys.readouterr().err
+    assert back_up(folder, "../queue.db.bak") == 0
+    assert "a restore moves queue.db*" in capsys.readouterr().err
+
+
 def test_a_missing_disk_of_the_figures_is_named(folder, capsys):
     """Otherwise it looks like a store without figures."""
     figures = folder.parent / "queue.db-figures"

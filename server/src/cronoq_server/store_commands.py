@@ -80,6 +80,9 @@ def backup(config: Config, target: Path) -> bool:
         if path.is_symlink() and not path.exists():
             warning = f"{path} leads nowhere, so the backup has no {part}"
             print(f"cronoq-server: {warning}", file=sys.stderr)
+    if target.name.startswith(store.name) and target.parent.resolve() == store.parent.resolve():
+        warning = f"a restore moves {store.name}* aside, so give the backup another name or folder"
+        print(f"cronoq-server: {warning}", file=sys.stderr)
     return True
 
 
