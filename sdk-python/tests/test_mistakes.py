@@ -201,11 +201,12 @@ async def test_bulk_changes_warn_of_an_empty_list(server, client, caplog):
     assert warned == [("keys",), ("tenants",), ("kinds",), ("sequence",)]
 
 
+@pytest.mark.parametrize("empty", [[], ()], ids=["list", "tuple"])
 @pytest.mark.parametrize("field", ["keys", "tenants"])
-async def test_a_bulk_reschedule_refuses_an_empty_list(client, field):
+async def test_a_bulk_reschedule_refuses_an_empty_list(client, field, empty):
     """It would run every delayed task now."""
     with pytest.raises(InvalidFieldError) as refusal:
-        await client.reschedule_many(TaskFilter(**{field: []}))
+        await client.reschedule_many(TaskFilter(**{field: empty}))
     assert refusal.value.details["field"] == f"filter.{field}"
 
 

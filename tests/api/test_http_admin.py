@@ -286,7 +286,7 @@ async def test_a_malformed_name_is_not_taken_for_another(web: httpx.AsyncClient)
     assert answer in ((400, "invalid_field"), (404, "unsupported"))
 
 
-@pytest.mark.parametrize("path", ["bulk", "redrives", "reschedules"])
+@pytest.mark.parametrize("path", ["bulk", "redrives"])
 async def test_an_empty_condition_of_a_bulk_call_is_named(web: httpx.AsyncClient, path) -> None:
     """It selects all tasks, where its caller may mean none."""
     order = {"dry_run": True} | ({"action": "cancel"} if path == "bulk" else {})

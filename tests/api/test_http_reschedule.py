@@ -75,6 +75,16 @@ async def test_a_request_that_cannot_be_honoured_is_refused(web, body):
     )
 
 
+@pytest.mark.parametrize(("field", "empty"), [("keys", []), ("tenants", []), ("sequence", "")])
+async def test_an_empty_condition_is_refused(web, field, empty):
+    """It would run every delayed task now."""
+    await submit(web, delay_s=3600)
+    wanted = {"statuses": ["scheduled"]}
+    answer = await web.post("/v1/reschedules", json={"filter": wanted | {field: empty}})
+    assert (answer.status_code, f"filter.{field}" in answer.text) == (400, True)
+    assert (await web.post("/v1/reschedules", json={"filter": wanted})).json()["changed"] == 1
+
+
 @pytest.mark.parametrize(("path", "body"), [("reschedules", {}), ("bulk", {"action": "cancel"})])
 async def test_later_pages_spare_what_was_created_after_the_first(web, path, body):
     """Such as the delayed subtask of a workflow that the first page has started."""

@@ -291,6 +291,20 @@ class TaskOptions(_SharedOptions, total=False):
     deps: Sequence[Dep | HasId | int | str]
 
 
+class _Omitted(tuple[str, ...]):
+    """A default that can be told from a computed tuple that is empty."""
+
+    __slots__ = ()
+
+
+OMITTED: Sequence[str] = _Omitted()
+
+
+def is_omitted(condition: object) -> bool:
+    """Whether a filter's `keys` or `tenants` was left out."""
+    return isinstance(condition, _Omitted)
+
+
 class TaskFilter(msgspec.Struct, frozen=True, kw_only=True):
     """Selects tasks for a listing or bulk call. All non-empty conditions must match.
 
@@ -319,9 +333,9 @@ class TaskFilter(msgspec.Struct, frozen=True, kw_only=True):
     pools: Sequence[str] = ()
     statuses: Sequence[TaskStatus] = ()
     kinds: Sequence[str] = ()
-    keys: Sequence[str] = ()
+    keys: Sequence[str] = OMITTED
     tags: Mapping[str, str] | None = None
-    tenants: Sequence[str] = ()
+    tenants: Sequence[str] = OMITTED
     schedule: str = ""
     text: str = ""
     ended_since: datetime | None = None

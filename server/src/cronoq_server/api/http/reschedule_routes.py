@@ -15,7 +15,7 @@ from cronoq_server.api.http.names import PriorityName, Whole
 from cronoq_server.api.http.requests import Request, TaskFilter, Uint32
 from cronoq_server.api.http.responses import Answer
 from cronoq_server.api.http.routes import HttpCall, Routes, answered
-from cronoq_server.api.http.task_routes import bulk_step, on_task
+from cronoq_server.api.http.task_routes import bulk_step, empty_conditions, on_task
 from cronoq_server.api.messages import validators
 
 
@@ -93,6 +93,9 @@ async def _reschedule_task(call: HttpCall, task: task_pb2.TaskRef) -> Response:
 )
 async def _reschedule_tasks(call: HttpCall) -> Response:
     order = call.body(BulkRescheduleOrder)
+    if empty := empty_conditions(call):
+        text = "is empty, which would select every task; omit it for that"
+        raise validators.invalid(f"filter.{empty[0]}", text)
     request = tasks_pb2.RescheduleManyRequest(
         filter=parse.filter_message(order.filter),
         change=_change(order),

@@ -488,14 +488,19 @@ class _Narrowed(msgspec.Struct):
     filter: _Narrowing = msgspec.field(default_factory=_Narrowing)
 
 
+def empty_conditions(call: HttpCall) -> list[str]:
+    """The fields of a bulk call's filter that are given, but narrow nothing."""
+    given = msgspec.structs.asdict(call.body(_Narrowed).filter)
+    return [name for name, value in given.items() if value is not None and not value]
+
+
 async def bulk_step(call: HttpCall, pending: Awaitable[tasks_pb2.BulkResponse]) -> Response:
     """The response to a bulk call; a refusal names the filter's fields as the JSON does."""
     try:
         response = await pending
         response.warnings.extend(
             f"filter: {name} is empty, so it does not narrow this bulk change"
-            for name, value in msgspec.structs.asdict(call.body(_Narrowed).filter).items()
-            if value is not None and not value
+            for name in empty_conditions(call)
         )
         return answers.json(serialize.bulked(response))
     except Refused as refused:
