@@ -308,7 +308,8 @@ def is_omitted(condition: object) -> bool:
 class TaskFilter(msgspec.Struct, frozen=True, kw_only=True):
     """Selects tasks for a listing or bulk call. All non-empty conditions must match.
 
-    An empty list is no condition: `TaskFilter(keys=[])` selects every task.
+    An empty list is no condition: `TaskFilter(keys=[])` selects every task. `reschedule_many`
+    refuses `keys` or `tenants` that are given and empty.
 
     Attributes:
         pools: Any of these pools.

@@ -35,7 +35,7 @@ class RescheduleOrder(Request, kw_only=True):
 
 
 class BulkRescheduleOrder(RescheduleOrder, kw_only=True):
-    """A reschedule of one page of waiting tasks."""
+    """A reschedule of one page of waiting tasks. It refuses empty keys, tenants or sequence."""
 
     filter: TaskFilter = msgspec.field(default_factory=TaskFilter)
     limit: Annotated[Uint32, Meta(description="Maximum tasks to change. 0: the limit.")] = 0
