@@ -116,12 +116,14 @@ sdk-typescript:
 [no-exit-message]
 sdk-rust:
     cd sdk-rust && cargo fmt --check
-    cd sdk-rust && {{with_clippy}} cargo test --quiet --locked --all-features
+    cd sdk-rust && {{with_clippy}} cargo build --quiet --locked --all-features --examples
+    cd sdk-rust && {{with_clippy}} cargo test --quiet --locked --all-features --tests
 
-# Build the Rust SDK's reference, and check its links
+# Build the Rust SDK's reference, check its links, and run its examples
 [no-exit-message]
 sdk-rust-doc:
     cd sdk-rust && RUSTDOCFLAGS="-D warnings" cargo doc --quiet --locked --no-deps --all-features
+    cd sdk-rust && {{with_clippy}} cargo test --quiet --locked --all-features --doc
 
 # Simulate whole replicas on virtual time (--seeds N, --seed S, --processes P, --mutants)
 [no-exit-message]

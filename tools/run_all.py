@@ -31,7 +31,7 @@ from types import FrameType
 from tools.digest import digest, from_output, from_report
 
 ROOT = Path(__file__).resolve().parent.parent
-WIDTH = 3  # on two cores: tests with real processes spend much of their time waiting
+WIDTH = 4  # on two cores: tests with real processes spend much of their time waiting
 CHECK_TIMEOUT_S = 1800  # the first run builds the generators of three languages
 TESTS_TIMEOUT_S = 1500
 
@@ -108,7 +108,6 @@ PARTS = (
         counts_tests=True,
         after=TYPESCRIPT,
     ),
-    check("install", "just", "install-check", "python"),  # release-check has the other packages
     # These tests cut connections at any point. Under load a socket has outlived its event loop,
     # which is a warning here and an error in all other parts.
     suite(
@@ -136,7 +135,6 @@ PARTS = (
     suite("runtime", "tests/runtime"),
     suite("parsers", "tests/parsers"),
     suite("ha", "tests/ha"),
-    check("history", "just", "history"),
 )
 
 

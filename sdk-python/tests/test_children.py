@@ -247,6 +247,7 @@ def pools_are_its_own() -> list[bool]:
 """
 
 
+@pytest.mark.long
 def test_each_forked_child_has_its_own_copy_of_the_pools_of_the_import(site):
     """Shared ones would hang, or give a task the result of another."""
     (site.folder / "pooled.py").write_text(POOLS_APP)
@@ -283,6 +284,7 @@ def shares() -> list[bool]:
 
 
 @SPAWN_IF_LONG
+@pytest.mark.long
 def test_a_child_has_the_workers_resource_tracker_and_its_hooks_no_blocked_signals(site, method):
     """Its own tracker would unlink the worker's shared memory when the child is replaced."""
     (site.folder / "sharing.py").write_text(SHARING_APP)
@@ -333,6 +335,7 @@ def test_a_prompt_on_the_terminal_fails_instead_of_freezing_the_child(site):
     assert "EOFError" in site.submit("prompt").wait(timeout=PATIENCE_S).message
 
 
+@pytest.mark.long
 def test_forked_children_import_nothing_and_keep_their_numbers(site):
     (site.folder / "forked.py").write_text(FORKED_APP)
     pools = "--pool mail=2 --pool default=1 --max-tasks-per-child 1"
@@ -372,6 +375,7 @@ def leave_work() -> list[str]:
 """
 
 
+@pytest.mark.long
 def test_a_forked_child_has_its_own_fork_server_and_finalizers(site):
     """Its exit completes its own work, and leaves the worker's folders and processes alone."""
     (site.folder / "stateful.py").write_text(STATEFUL_APP)
@@ -396,6 +400,7 @@ def draw() -> float:
 
 
 @pytest.mark.parametrize(("seeding", "distinct"), [("", 2), ("numpy.random.seed(1)", 1)])
+@pytest.mark.long
 def test_forked_children_repeat_numpy_numbers_only_after_a_seed(site, seeding, distinct):
     """Spawned children do the same."""
     (site.folder / "drawing.py").write_text(RANDOM_APP + seeding)
@@ -419,6 +424,7 @@ def is_forked() -> bool:
 
 
 @pytest.mark.parametrize("files", [0, 1])
+@pytest.mark.long
 def test_children_are_forked_without_standard_input(site, files):
     """Descriptor 0 then goes to the first file or socket that is opened, which must stay usable."""
     (site.folder / "detached.py").write_text(DAEMON_APP.format(files=files))
@@ -443,6 +449,7 @@ app.run_forever()
 """
 
 
+@pytest.mark.long
 def test_the_event_loop_does_not_take_the_place_of_closed_standard_streams(site):
     """It would read what a library writes to stderr as signal numbers, and stop the worker."""
     site.python("-c", CLOSED_STREAMS_APP)
@@ -450,6 +457,7 @@ def test_the_event_loop_does_not_take_the_place_of_closed_standard_streams(site)
 
 
 @SPAWN_IF_LONG
+@pytest.mark.long
 def test_a_default_socket_timeout_does_not_end_a_child(site, method):
     """A child takes a failed read for the death of its parent."""
     program = "import socket; from child_app import app; socket.setdefaulttimeout(1e-6)"
@@ -482,6 +490,7 @@ app.on_child_start({hook})
     ("hook", "grace_s", "code"),
     [("load_model", 0, 1), ("lambda: asyncio.to_thread(load_model)", 0, 1), ("load_model", 600, 0)],
 )
+@pytest.mark.long
 def test_without_children_a_signal_ends_a_start_hook_after_a_grace(site, hook, grace_s, code):
     (site.folder / "hanging.py").write_text(HANGING_START.format(hook=hook, grace_s=grace_s))
     worker = site.worker("--slots 1", "hanging:app")
@@ -673,6 +682,7 @@ def die(failed_starts: int):
 
 
 @pytest.mark.parametrize(("earlier", "failed_starts", "is_called"), [(2, 1, True), (0, 9, False)])
+@pytest.mark.long
 def test_a_death_hook_outlasts_a_few_failed_starts(site, earlier, failed_starts, is_called):
     """Celery stores a task's failure there, but a broken worker must still let the task go."""
     (site.folder / "frail.py").write_text(FRAIL_WORKER)
@@ -703,12 +713,14 @@ def test_a_task_that_a_dying_child_has_not_received_keeps_its_attempt(site, cron
     assert task.result(timeout=PATIENCE_S) != child.pid
 
 
+@pytest.mark.long
 def test_an_import_error_in_the_first_children_ends_the_command(site):
     (site.folder / "break-import").touch()
     assert site.worker("--processes 1").wait(PATIENCE_S) == 1
     assert 'raise ImportError("the model is missing")' in site.output
 
 
+@pytest.mark.long
 def test_a_worker_takes_no_tasks_while_no_child_can_start(site):
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
@@ -727,6 +739,7 @@ def test_a_worker_takes_no_tasks_while_no_child_can_start(site):
     second.result(timeout=PATIENCE_S)
 
 
+@pytest.mark.long
 def test_a_worker_is_not_ready_while_its_only_child_hangs_at_its_start(site):
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
@@ -764,6 +777,7 @@ def test_an_idle_worker_says_why_its_pool_is_not_empty(site):
         ),
     ],
 )
+@pytest.mark.long
 def test_a_task_group_does_not_swallow_the_end_of_a_drain(site, how):
     """It ignores a cancelled member, and the step would be recorded without that one's work."""
     task = site.submit("hang_in_a_group", {"how": how})
@@ -819,6 +833,7 @@ def test_run_forever_takes_processes_in_a_script(site, guard):
 
 
 @pytest.mark.parametrize("program", ["app", "app/all.pyz", "app/main.pyc"])
+@pytest.mark.long
 def test_children_load_a_packaged_program(site, program):
     """The archive holds the SDK too. The current folder is not on the program's import path."""
     (site.folder / "json.py").touch()
@@ -839,6 +854,7 @@ def test_children_load_a_packaged_program(site, program):
     assert task.result(timeout=PATIENCE_S) == [1, parent.pid]
 
 
+@pytest.mark.long
 def test_reload_restarts_the_worker(site):
     script = site.folder / "script.py"
     script.write_text(textwrap.dedent(SCRIPT.format(version=1, run="")))
@@ -912,6 +928,7 @@ def write():
 
 
 @SPAWN_IF_LONG
+@pytest.mark.long
 def test_a_program_may_set_up_signals_streams_and_buffers_at_import(site, method):
     (site.folder / "customized.py").write_text(CUSTOMIZED)
     worker = site.worker(f"--processes 1 --max-tasks 1 --start-method {method}", "customized:app")

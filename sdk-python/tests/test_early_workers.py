@@ -9,6 +9,7 @@ from pathlib import Path
 TESTS = """
 import asyncio, os, socket
 import pytest
+import pytest
 from cronoq import App, Worker
 
 def start(endpoint=None, *, prepares=False):
@@ -74,6 +75,7 @@ def test_wider_scope(shared, cronoq_server): ...
 """
 
 
+@pytest.mark.long
 def test_a_worker_is_reported_if_it_would_serve_another_server(tmp_path: Path) -> None:
     """Only a warning, since that server may be meant."""
     (tmp_path / "test_it.py").write_text(TESTS, encoding="utf-8")

@@ -372,6 +372,7 @@ def test_a_blocking_caller_encodes_its_payloads(cronoq_server):
 
 
 @pytest.mark.parametrize("patch", ["early", "late"])
+@pytest.mark.long
 def test_a_subprocess_under_gevent_starts_beside_an_open_stream(cronoq_server, patch):
     """The child runs no copied greenlet, also if the command was imported before the patch."""
     command = [sys.executable, "-c", GEVENT_SUBPROCESS, cronoq_server.endpoint, patch]
@@ -405,6 +406,7 @@ def test_a_subprocess_that_runs_the_fork_handlers_gets_one_warning():
     [("", "preexec_fn=int"), ("from gevent import monkey; monkey.patch_all()", "")],
     ids=["preexec_fn", "gevent"],
 )
+@pytest.mark.long
 def test_the_threads_of_grpc_do_not_abort_a_subprocess(patch, option):
     """They race with its closing of descriptors, so one start would prove little."""
     script = f"""if True:

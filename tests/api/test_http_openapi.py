@@ -134,6 +134,7 @@ def test_body_of_a_task_knows_every_field_of_the_contract() -> None:
     assert fields <= known
 
 
+@pytest.mark.long
 async def test_no_documented_request_breaks_the_server(
     serve: Serve, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -1,6 +1,7 @@
 """Runs the tests that are too slow for CI: `./justw campaign long`.
 
-They are those marked `long`, all scenarios of the Java example, and the links of Rust's reference.
+They are those marked `long`, all scenarios of the Java example, the links and examples of Rust's
+reference, and the tests of the history checker.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ def main(arguments: Sequence[str]) -> int:
         (sys.executable, "-m", "pytest", "-q", "-m", "long", *arguments),
         (sys.executable, "-m", "cronoq_conformance", "--quiet", "--lang=java", "--jobs=2"),
         ("just", "sdk-rust-doc"),
+        ("just", "history"),
     )
     codes = [subprocess.call(command) for command in commands]
     return int(any(codes))

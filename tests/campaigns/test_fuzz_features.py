@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.campaigns.fuzz import PARTS, Report, fill_budget, server_process
 from tests.e2e.features.process import install_outbox
 from tests.stores.pg import running_cluster
 
 
+@pytest.mark.long
 async def test_malformed_reports_and_rows_do_no_harm(tmp_path: Path) -> None:
     """They reach journals, sequences and the relay while payloads are evicted."""
     report = Report()

@@ -105,6 +105,7 @@ def test_a_dead_worker_is_reported_once_and_returns_with_a_change(
 @pytest.mark.parametrize(
     "arguments", ["dev --no-server", "worker --reload", "worker --processes 1"]
 )
+@pytest.mark.long
 def test_a_project_s_modules_do_not_replace_the_standard_ones(tmp_path, arguments):
     """The project is loaded, in the last case by the child as well."""
     # `dev` imports the project first, as `python hello.py` does.

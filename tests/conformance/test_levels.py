@@ -67,6 +67,7 @@ def test_list_marks_scenarios_of_certain_languages(tmp_path):
         ("""echo '{"fact": "hello", "levels": ["basic"]}'""", "not ['basic']"),
     ],
 )
+@pytest.mark.long
 def test_a_participant_that_cannot_start_is_reported_once(tmp_path, command, expected):
     """The run ends with the cause, instead of failing every scenario."""
     done = conformance(tmp_path, "--run", command)

@@ -90,7 +90,7 @@ async def evil_tasks(visit: Visit) -> dict[str, int]:
     return {"parent": parent, "child": child, "broken": broken}
 
 
-@pytest.mark.parametrize("scheme", ["light", "dark"])
+@pytest.mark.parametrize("scheme", ["light", pytest.param("dark", marks=pytest.mark.long)])
 async def test_no_text_runs_and_no_page_has_barriers(
     visit: Callable[..., Any], axe: str, scheme: str
 ) -> None:

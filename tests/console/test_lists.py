@@ -6,13 +6,12 @@ import asyncio
 import re
 from urllib.parse import parse_qs, urlsplit
 
-import pytest
 from playwright.async_api import expect
 
 from cronoq import Client, ScheduleSpec, TaskSpec, TaskStatus, Worker
 from cronoq.cli.operating import worker_state
 from tests.console.incident import working
-from tests.console.test_stories import DEVICES, Operator
+from tests.console.test_stories import DEVICES, PHONE_IF_LONG, Operator
 
 
 async def test_tabs_count_the_tasks_of_the_filter(visit):
@@ -68,7 +67,7 @@ async def test_a_large_total_is_marked_as_rough_while_tasks_run(visit):
         assert await tab.page.locator(".tabs .badge").first.inner_text() == "~1,000"
 
 
-@pytest.mark.parametrize("device", DEVICES)
+@PHONE_IF_LONG
 async def test_an_action_changes_the_selected_tasks_that_it_applies_to(visit, axe, device):
     """A task that has changed since it was selected is reported; a new one is left alone."""
     tab, repaired = await visit(**DEVICES[device]), asyncio.Event()

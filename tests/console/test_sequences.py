@@ -6,11 +6,10 @@ import asyncio
 import re
 from contextlib import suppress
 
-import pytest
 from playwright.async_api import expect
 
 from cronoq import Attempt, Client, Dep, EdgeCond, Permanent, SubtaskFailedError, TaskSpec, Worker
-from tests.console.test_stories import DEVICES, Operator
+from tests.console.test_stories import DEVICES, PHONE_IF_LONG, Operator
 
 
 async def test_operator_stops_waiting_for_a_hung_handler_and_is_warned_of_a_redrive(visit):
@@ -58,7 +57,7 @@ async def test_operator_stops_waiting_for_a_hung_handler_and_is_warned_of_a_redr
     assert not tab.complaints
 
 
-@pytest.mark.parametrize("device", DEVICES)
+@PHONE_IF_LONG
 async def test_held_sequences_are_redriven_and_released(visit, axe, device):
     """One from the overview, the other from a task that waits behind its head."""
     tab = await visit(**DEVICES[device])

@@ -23,6 +23,9 @@ DEVICES = {
     "desktop": {"viewport": {"width": 1280, "height": 800}, "color_scheme": "light"},
     "phone": {"viewport": {"width": 390, "height": 844}, "color_scheme": "dark"},
 }
+PHONE_IF_LONG = pytest.mark.parametrize(
+    "device", ["desktop", pytest.param("phone", marks=pytest.mark.long)]
+)
 CLICKS_MAX = 4
 
 

@@ -30,7 +30,7 @@ def _is_selected(scenario: Scenario, group: str) -> bool:
     [
         pytest.param("work", marks=pytest.mark.long),
         pytest.param("prefetch", marks=pytest.mark.long),
-        "drain",
+        pytest.param("drain", marks=pytest.mark.long),
         "steps",
         pytest.param("journal", marks=pytest.mark.long),
         pytest.param("concurrency", marks=pytest.mark.long),

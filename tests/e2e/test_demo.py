@@ -191,6 +191,7 @@ def test_a_server_that_does_not_start_is_quoted(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("module", "name"), [("cronoq_server", "server"), ("demo.handlers", "worker")]
 )
+@pytest.mark.long
 def test_a_process_that_dies_ends_the_demo(tmp_path: Path, module: str, name: str) -> None:
     """The demo says which one it was, and stops the other."""
     with demo_at_work(tmp_path) as demo:
@@ -204,6 +205,7 @@ def test_a_process_that_dies_ends_the_demo(tmp_path: Path, module: str, name: st
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.long
 def test_an_interrupt_stops_everything(tmp_path: Path, number: signal.Signals) -> None:
     """Also while a handler is busy on a thread that nobody can stop."""
     with demo_at_work(tmp_path) as demo:

@@ -21,15 +21,24 @@ ONCE = Scenario(1, waits=SHORT, between=100)
 IN_TURN = Scenario(3, submits=1000, waits=SHORT, between=100)
 REPEATED = {("sqlite", "leader-killed"), ("sqlite", "leader-stopped")}
 """test_failover_sqlite.py injects these too, under the same load."""
-MILDER = {("postgres", "database-restarted"), ("postgres", "database-paused")}
-"""The short run has their harsher forms: a killed database, and a long pause."""
+MILDER = {
+    ("postgres", "database-restarted"),
+    ("postgres", "database-paused"),
+    ("postgres", "database-read-only"),
+    ("postgres", "leader-stopped"),
+    ("postgres", "commit-sessions-ended"),
+}
+"""The short run has harsher forms: a killed database or leader, a long pause, a lost answer."""
+ON_BOTH = {("postgres", "disk-full"), ("sqlite", "leader-paused")}
+"""The short run has these on the other store."""
+LONG = REPEATED | MILDER | ON_BOTH
 
 CASES = [
     pytest.param(
         store,
         fault,
         id=f"{fault.name}-{store}",
-        marks=pytest.mark.long if fault.submits or (store, fault.name) in REPEATED | MILDER else (),
+        marks=pytest.mark.long if fault.submits or (store, fault.name) in LONG else (),
     )
     for store in ("sqlite", "postgres")
     for fault in FAULTS

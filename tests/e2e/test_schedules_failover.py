@@ -77,6 +77,7 @@ async def overtake(group: Group, audit: SqliteAudit, path: Path) -> None:
 
 
 @pytest.mark.regression("R5", "R24")
+@pytest.mark.long
 async def test_no_schedule_is_late_or_doubled_by_two_leaders_at_once(tmp_path: Path) -> None:
     """Each fires once for each of its instants, and none is more than a period behind."""
     backend = SqliteBackend(tmp_path, SHORT, None)

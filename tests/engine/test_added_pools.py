@@ -18,6 +18,7 @@ from cronoq_server.engine.model import (
     Status,
 )
 from tests.engine.harness import World, spec
+from tests.seeds import seeds
 
 DEFAULT = PoolSettings("default")
 RESOURCES = (ResourceSettings("customer", permits=2, per_value=True),)
@@ -77,7 +78,7 @@ def history(seed: int, *, by_reload: bool) -> list[object]:
     return seen
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3, short=1))
 def test_a_pool_that_is_added_back_behaves_as_after_a_restart(seed: int) -> None:
     """Fair share, retries, leases, shedding and fixed starts apply to its recovered tasks."""
     assert history(seed, by_reload=True) == history(seed, by_reload=False)

@@ -28,6 +28,7 @@ from tests.engine.harness import World, after, spec
 from tests.engine.journals import receive, sleep, subtask
 from tests.engine.sequences import Sequences, latest, lines, member
 from tests.engine.workloads import Workload
+from tests.seeds import seeds
 
 TTL = 30 * SECOND
 ONCE = RetryPolicy(max_attempts=1)
@@ -550,7 +551,7 @@ class SequenceWorkload(Workload):
         return [*super()._capacity(), events.ReleaseSequence(self._call(), pool, "", "s")]
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds(10, short=3))
 def test_failover_at_any_step_keeps_every_line(seed):
     """EN-190, EN-194, EN-195: the options in combination, and nothing is left afterwards."""
     workload = SequenceWorkload(seed)

@@ -82,12 +82,14 @@ def test_the_example_on_cronoq(version, project):
             run(python, "-m", "pytest", "--maxfail=5", "--tb=short", **project)
 
 
+@pytest.mark.long
 def test_deploys_outages_and_beat_on_both_brokers():
     """The quick forms; `./justw campaign celery` runs all."""
     done = operations_tests("newest", "-x", "-m", "not long", capture_output=True, timeout=600)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.long
 def test_a_shard_that_is_down_holds_up_no_other(tmp_path):
     """The worker starts, and runs an occurrence and a retry. Only `revoke` needs both shards."""
     python, own, down = python_with("newest"), free_port(), free_port()
@@ -110,6 +112,7 @@ def test_a_shard_that_is_down_holds_up_no_other(tmp_path):
     assert "OperationalError" in done.stderr
 
 
+@pytest.mark.long
 def test_revocations_in_shards_that_cannot_be_read(tmp_path):
     """Runs the cases of `celery_other_shards.py`."""
     own, down = free_port(), free_port()
@@ -175,6 +178,7 @@ def test_django_with_sentry_and_tokens(tmp_path):
     assert "time limit" in killed["logentry"]["formatted"]
 
 
+@pytest.mark.long
 def test_django_on_threads(tmp_path):
     """The worker's signals may use the database, and unenforced time limits are named."""
     python = python_with("newest")

@@ -53,6 +53,7 @@ def test_monitoring_and_test_workers(project, tmp_path):
 @pytest.mark.parametrize(
     ("option", "stop"), [("--processes=1", ""), ("--slots=1", ""), ("--slots=1", "1")]
 )
+@pytest.mark.long
 def test_tasks_and_a_stop_wait_for_the_receivers_of_worker_ready(project, option, stop):
     """The worker is connected meanwhile, and offers no slot."""
     project["env"]["STOP"] = stop

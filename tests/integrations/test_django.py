@@ -26,12 +26,11 @@ PROCESS_CASES = ("Deployments", "Processes")
 @pytest.mark.parametrize(
     ("version", "cases"),
     [
-        *(("newest", cases) for cases in (*API_CASES, "Deployments")),
-        pytest.param("newest", "Processes", marks=pytest.mark.long),
-        ("oldest", API_CASES[0]),
+        *(("newest", cases) for cases in API_CASES),
+        *(pytest.param("newest", cases, marks=pytest.mark.long) for cases in PROCESS_CASES),
         *(
             pytest.param("oldest", cases, marks=pytest.mark.long)
-            for cases in API_CASES[1:] + PROCESS_CASES
+            for cases in API_CASES + PROCESS_CASES
         ),
     ],
 )

@@ -430,6 +430,7 @@ async def test_runs_of_one_agent_keep_their_own_results(client):
     assert "run_id" in message
 
 
+@pytest.mark.long
 async def test_the_example(env):
     """With the commands of docs/agents.md."""
 

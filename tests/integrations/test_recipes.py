@@ -79,6 +79,7 @@ async def test_pgx_keeps_a_key_in_any_encoding(cluster, tmp_path):
     await keeps_the_key(cluster, tmp_path / "order")
 
 
+@pytest.mark.long
 async def test_node_postgres_keeps_a_key_in_any_encoding(cluster, node):
     """The session has the database's encoding, as one of `pg.native` does."""
     begin = "SELECT set_config('client_encoding', getdatabaseencoding(), false); BEGIN"

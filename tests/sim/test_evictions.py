@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from cronoq_server.engine.mutations import made_whole
 from cronoq_server.runtime import evicted_histories, sessions
 from tests.sim import attempts, mutants
@@ -14,6 +16,7 @@ def evicting(number):
     return simulate(number * EVICTIONS_EVERY)
 
 
+@pytest.mark.long
 def test_no_invariant_is_broken_although_reads_fail_and_are_slow(caplog):
     """Both kinds of fault occur."""
     caplog.set_level("WARNING")

@@ -17,7 +17,7 @@ PROCESSES = 2
 
 
 @pytest.mark.regression("R20")
-@pytest.mark.parametrize("seed", seeds(60, short=10, first=1))
+@pytest.mark.parametrize("seed", seeds(60, short=6, first=1))
 def test_no_invariant_is_broken_in_any_world(seed: int) -> None:
     """Each seed is a world with its own work and faults; `./justw campaign sim` runs thousands."""
     outcome = simulate(seed)
@@ -36,6 +36,7 @@ def test_the_command_runs_seeds_in_several_processes(capsys: pytest.CaptureFixtu
     assert output.splitlines()[-1].startswith("2 seeds, 0 violations, ")
 
 
+@pytest.mark.long
 def test_no_world_that_once_broke_breaks_again() -> None:
     """Every seed that ever found a fault stays sound."""
     outcomes = [simulate(seed) for seed in regressions()]

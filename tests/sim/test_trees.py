@@ -67,6 +67,7 @@ def test_mutant_breaks_its_invariant(name: str) -> None:
         assert invariant in firsts
 
 
+@pytest.mark.long
 def test_no_world_that_once_broke_breaks_again() -> None:
     """Every seed that ever found a fault stays sound."""
     outcomes = [simulate(seed) for seed in regressions(TREE_REGRESSIONS)]

@@ -44,6 +44,7 @@ from cronoq_server.testing.store_suite import (
     recovered,
     written,
 )
+from tests.seeds import seeds
 
 __all__ = [
     "TestAgainstAModel",
@@ -269,7 +270,7 @@ def _odd_text(rng: random.Random) -> str:
 class TestAgainstAModel:
     """Random logs read the same as from the memory store, whatever layout is behind."""
 
-    @pytest.mark.parametrize("seed", range(4))
+    @pytest.mark.parametrize("seed", seeds(4, short=1))
     async def test_random_batches(self, place: SqlPlace, seed: int) -> None:
         """Submits, changes, ends, redrives, deletions and pruning, with other terms between."""
         log = _RandomLog(random.Random(seed))

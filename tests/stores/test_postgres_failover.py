@@ -70,6 +70,7 @@ def quick(place: PostgresPlace, url: str) -> PostgresStore:
     return place.open_with(url=url, keepalive=100 * MILLISECOND)
 
 
+@pytest.mark.long
 async def test_a_former_leader_reports_what_a_new_server_could_not_know(
     made: Databases, place: PostgresPlace
 ) -> None:
@@ -167,6 +168,7 @@ async def test_the_first_term_after_an_upgrade_forks_if_the_database_has_restart
 
 
 @pytest.mark.parametrize("damage", ["'{'", "replace(origin, 'table_id', 'table')"])
+@pytest.mark.long
 async def test_a_damaged_origin_stops_neither_a_term_nor_a_raise(
     made: Databases, place: PostgresPlace, damage: str
 ) -> None:
@@ -182,6 +184,7 @@ async def test_a_damaged_origin_stops_neither_a_term_nor_a_raise(
     assert first_ids == sorted(set(first_ids))
 
 
+@pytest.mark.long
 async def test_the_gap_before_a_lost_term_of_an_old_release_is_not_counted(
     made: Databases, place: PostgresPlace
 ) -> None:
@@ -200,6 +203,7 @@ async def test_the_gap_before_a_lost_term_of_an_old_release_is_not_counted(
     assert [fork.lost_tasks for fork in new.forks] == [3]
 
 
+@pytest.mark.long
 async def test_a_loss_counts_again_if_a_restore_removes_its_record(
     made: Databases, place: PostgresPlace
 ) -> None:
@@ -219,6 +223,7 @@ async def test_a_loss_counts_again_if_a_restore_removes_its_record(
         await submit(store, term, range(2))
 
 
+@pytest.mark.long
 async def test_a_loss_counts_once_if_a_restore_brings_its_record_back(
     made: Databases, place: PostgresPlace
 ) -> None:
@@ -237,6 +242,7 @@ async def test_a_loss_counts_once_if_a_restore_brings_its_record_back(
     assert [(fork.lost_commits, fork.lost_tasks) for fork in store.forks] == [(3, 3), (0, 0)]
 
 
+@pytest.mark.long
 async def test_a_standby_blames_no_earlier_fork_for_a_restore(
     made: Databases, place: PostgresPlace
 ) -> None:
@@ -269,6 +275,7 @@ async def make_format_5(place: PostgresPlace) -> None:
         await place.execute(statement)
 
 
+@pytest.mark.long
 async def test_a_dump_from_the_middle_of_an_upgrade_is_noticed(
     made: Databases, place: PostgresPlace
 ) -> None:
@@ -319,6 +326,7 @@ async def test_a_replica_that_lacks_the_upgrade_is_migrated_and_reuses_no_id(
     assert (fork.is_doubtful, fork.lost_tasks) == ((True, 0) if is_restarted else (False, 3))
 
 
+@pytest.mark.long
 async def test_a_loss_is_counted_although_an_older_server_has_led_since(
     made: Databases, place: PostgresPlace
 ) -> None:
@@ -387,6 +395,7 @@ async def test_the_outbox_finds_a_later_primary_and_deletes_nothing_for_the_form
         assert await ask(replica, "SELECT count(*) FROM cronoq_outbox.tasks") == 0
 
 
+@pytest.mark.long
 async def test_an_outbox_that_a_pooler_moves_keeps_its_rows_until_the_store_follows(
     made: Databases, place: PostgresPlace
 ) -> None:
@@ -437,6 +446,7 @@ async def test_an_outbox_that_may_be_ahead_of_the_store_keeps_its_rows_for_a_whi
     assert counts == [1, 0, 1, 0]
 
 
+@pytest.mark.long
 async def test_a_database_that_withholds_its_timeline_is_followed_too(
     made: Databases, place: PostgresPlace
 ) -> None:
@@ -470,6 +480,7 @@ async def test_a_database_that_withholds_its_timeline_is_followed_too(
     ]
 
 
+@pytest.mark.long
 async def test_a_loss_is_suspected_if_replication_became_asynchronous_during_the_term(
     made: Databases, place: PostgresPlace
 ) -> None:
@@ -492,6 +503,7 @@ async def test_a_loss_is_suspected_if_replication_became_asynchronous_during_the
     assert [fork.is_doubtful for fork in fresh.forks] == [True]
 
 
+@pytest.mark.long
 async def test_a_reset_of_the_statistics_does_not_look_like_a_crash(
     made: Databases, place: PostgresPlace
 ) -> None:
@@ -512,6 +524,7 @@ async def test_a_reset_of_the_statistics_does_not_look_like_a_crash(
     assert [fork.is_doubtful for fork in fresh.forks] == [False]
 
 
+@pytest.mark.long
 async def test_a_restart_is_told_from_a_snapshot_without_any_former_server(
     made: Databases, place: PostgresPlace
 ) -> None:
@@ -537,6 +550,7 @@ async def test_a_restart_is_told_from_a_snapshot_without_any_former_server(
     assert "snapshot" in fresh.forks[-1].loss
 
 
+@pytest.mark.long
 async def test_synchronous_replication_does_not_vouch_for_a_point_in_time_recovery(
     made: Databases, place: PostgresPlace
 ) -> None:
@@ -574,6 +588,7 @@ async def test_nobody_leads_while_two_listed_primaries_cannot_be_put_in_order(
     await lead(store)
 
 
+@pytest.mark.long
 async def test_a_migration_behind_a_report_says_where_to_look(
     made: Databases, place: PostgresPlace
 ) -> None:
