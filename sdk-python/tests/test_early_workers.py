@@ -6,9 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 TESTS = """
 import asyncio, os, socket
-import pytest
 import pytest
 from cronoq import App, Worker
 
