@@ -532,9 +532,10 @@ async def test_worker_that_stops_reading_is_cut_off(serve: Serve) -> None:
     worker = await edge.worker()
     number = 0
     while await sessions(edge):
-        # Names no lease, so that the one it was sent is taken for lost and sent again.
+        # Names only a later lease, so that the one it was sent is taken for lost and sent again.
         number += 1
-        await worker.say(heartbeats=workers_pb2.Heartbeats(number=number, last_lease=2**63))
+        beat = workers_pb2.Heartbeats(number=number, leases=[2**63], last_lease=2**63)
+        await worker.say(heartbeats=beat)
     other = await joined(edge)
     (lease,) = await other.leases(1)
     assert (lease.task_id, lease.attempt) == (task_id, 1)
