@@ -8,6 +8,7 @@ from datetime import date, timedelta
 from unittest import mock
 
 import grpc
+import msgspec
 import pytest
 from scripted_server import PATIENCE_S, Refusal, result
 
@@ -201,13 +202,18 @@ async def test_bulk_changes_warn_of_an_empty_list(server, client, caplog):
     assert warned == [("keys",), ("tenants",), ("kinds",), ("sequence",)]
 
 
-@pytest.mark.parametrize("empty", [[], ()], ids=["list", "tuple"])
 @pytest.mark.parametrize("field", ["keys", "tenants"])
-async def test_a_bulk_reschedule_refuses_an_empty_list(client, field, empty):
+async def test_a_bulk_reschedule_refuses_an_empty_list(client, field):
     """It would run every delayed task now."""
     with pytest.raises(InvalidFieldError) as refusal:
-        await client.reschedule_many(TaskFilter(**{field: empty}))
+        await client.reschedule_many(TaskFilter(**{field: []}))
     assert refusal.value.details["field"] == f"filter.{field}"
+
+
+def test_a_filter_has_plain_defaults():
+    """Serializers such as PyYAML's `safe_dump` refuse subclasses of the built-in types."""
+    defaults = msgspec.structs.asdict(TaskFilter()).values()
+    assert {type(value).__module__ for value in defaults} == {"builtins"}
 
 
 async def test_every_event_has_a_cursor_that_skips_nothing(server, client):

@@ -291,25 +291,11 @@ class TaskOptions(_SharedOptions, total=False):
     deps: Sequence[Dep | HasId | int | str]
 
 
-class _Omitted(tuple[str, ...]):
-    """A default that can be told from a computed tuple that is empty."""
-
-    __slots__ = ()
-
-
-OMITTED: Sequence[str] = _Omitted()
-
-
-def is_omitted(condition: object) -> bool:
-    """Whether a filter's `keys` or `tenants` was left out."""
-    return isinstance(condition, _Omitted)
-
-
 class TaskFilter(msgspec.Struct, frozen=True, kw_only=True):
     """Selects tasks for a listing or bulk call. All non-empty conditions must match.
 
     An empty list is no condition: `TaskFilter(keys=[])` selects every task. `reschedule_many`
-    refuses `keys` or `tenants` that are given and empty.
+    refuses an empty list of `keys` or `tenants`; an empty tuple is the default.
 
     Attributes:
         pools: Any of these pools.
@@ -334,9 +320,9 @@ class TaskFilter(msgspec.Struct, frozen=True, kw_only=True):
     pools: Sequence[str] = ()
     statuses: Sequence[TaskStatus] = ()
     kinds: Sequence[str] = ()
-    keys: Sequence[str] = OMITTED
+    keys: Sequence[str] = ()
     tags: Mapping[str, str] | None = None
-    tenants: Sequence[str] = OMITTED
+    tenants: Sequence[str] = ()
     schedule: str = ""
     text: str = ""
     ended_since: datetime | None = None

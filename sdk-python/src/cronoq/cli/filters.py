@@ -12,7 +12,7 @@ from typing import Annotated, Any
 import typer
 
 from cronoq.errors import CronoqError, UnavailableError
-from cronoq.spec import OMITTED, TaskFilter, TaskStatus
+from cronoq.spec import TaskFilter, TaskStatus
 from cronoq.transport._versions import lacks_call
 
 from .durations import with_units
@@ -99,9 +99,9 @@ def task_filter(
         pools=pool or (),
         statuses=tuple(words(TaskStatus, one, "--status") for one in status or ()),
         kinds=kind or (),
-        keys=key or OMITTED,
+        keys=key or (),
         tags=pairs(tag, "--tag"),
-        tenants=tenant or OMITTED,
+        tenants=tenant or (),
         schedule=schedule or "",
         text=text or "",
         ended_since=ended_since,

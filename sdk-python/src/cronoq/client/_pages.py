@@ -11,7 +11,7 @@ from cronoq._cancelled_reads import CancelledRead, GuardedGenerator, Requests
 from cronoq._proto import tasks_pb2
 from cronoq._safe_logger import SafeLogger
 from cronoq.errors import CronoqError, InvalidFieldError, UnsupportedError
-from cronoq.spec import TaskFilter, is_omitted
+from cronoq.spec import TaskFilter
 from cronoq.transport._calls import (
     BULK,
     LIST_TASKS,
@@ -111,15 +111,14 @@ def fill_bulk_filter(
     """
     fill_filter(message, wanted)
     for name in ("sequence", "pools", "statuses", "kinds", "keys", "tenants"):
-        if getattr(message, name) or is_omitted(given := getattr(wanted, name)):
-            continue
-        if name in refused:
-            raise InvalidFieldError(
-                f"filter.{name}: is empty, which would select every task; omit it for that",
-                details={"field": f"filter.{name}"},
-                executed=False,
-            )
-        if not isinstance(given, str if name == "sequence" else tuple):
+        default_type = str if name == "sequence" else tuple
+        if not getattr(message, name) and not isinstance(getattr(wanted, name), default_type):
+            if name in refused:
+                raise InvalidFieldError(
+                    f"filter.{name}: is empty, which would select every task; omit it for that",
+                    details={"field": f"filter.{name}"},
+                    executed=False,
+                )
             logger.warning("filter: %s is empty, so it does not narrow this bulk change", name)
 
 
