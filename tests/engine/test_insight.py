@@ -44,6 +44,7 @@ def load(world: World, **asked):
         ("Error: 11\u4ef6", "Error: #\u4ef6"),
         ("Server error 'no user bob'", "Server error '#'"),
         ("HTTP 503 from 10.0.0.7:443 for cus_9fK2", "HTTP 503 from # for cus_#"),
+        ("no mailbox a\u0266a@example.org", "no mailbox #"),  # its capital is among the CJK blocks
         ("a.b@example.org: 0a1b2c3d-abcd-4abc-abcd-0123456789ab", "#: #"),
         ('Traceback (most recent call last):\n  File "a", line 1\nKeyError: x', "KeyError: x"),
         ("450 4.2.1 box 7 is busy", "450 4.2.1 box # is busy"),

@@ -9,8 +9,11 @@ NO_MESSAGE = "(no message)"
 
 _TRACEBACK = "Traceback (most recent call last):"
 _UNINDENTED = re.compile(r"\n(\S.*)")
-_LETTER = r"[^\W\u0e00-\u0eff\u2e80-\ud7ff]"
-"""What continues a word; Chinese, Japanese, Korean, Thai and Lao put no space around a value."""
+_LETTER = r"(?-i:[^\W\u0e00-\u0eff\u2e80-\ud7ff])"
+"""What continues a word; Chinese, Japanese, Korean, Thai and Lao put no space around a value.
+
+Folding the case of these ranges would take a tenth of the server's start.
+"""
 _VARIABLE = re.compile(
     rf"""
       (?P<kept>  # status codes and exception classes distinguish causes
