@@ -39,10 +39,15 @@ gen:
 stubs *args:
     @python proto/stubs.py "$@"
 
-# Check that the generated code is up to date
+# Generate the code elsewhere, and compare it with the committed code
 [no-exit-message]
 gen-check:
     python proto/gen.py --check
+
+# Check that neither the generated code nor its inputs have changed since the last `gen`
+[no-exit-message]
+gen-verify:
+    python proto/gen.py --verify
 
 # Lint the protos
 [no-exit-message]

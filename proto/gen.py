@@ -2,6 +2,7 @@
 
     python proto/gen.py              generate the code of all languages into the tree
     python proto/gen.py --check      generate elsewhere and compare; exit 1 names what differs
+    python proto/gen.py --verify     check that no input or output has changed since the last run
     python proto/gen.py --lint       lint the .proto files and check their formatting
     python proto/gen.py --breaking   compare the contract with the last one on main
 
@@ -60,6 +61,18 @@ warns under protobuf 6.30 and 6.31. tests/integrations runs the SDK with its low
 """
 NOT_GENERATED = ("__pycache__",)
 
+CHECKSUM = Path("proto/generated.sha256")
+INPUTS = (
+    "buf*.yaml",
+    "cronoq/**/*.proto",
+    "derived/*.py",
+    "gen.py",
+    "package-lock.json",
+    "requirements.txt",
+    "third_party/**/*.proto",
+)
+"""The files below proto/ that determine the generated code."""
+
 GO_PLUGINS = {
     "google.golang.org/protobuf/cmd/protoc-gen-go": "v1.36.12",
     "google.golang.org/grpc/cmd/protoc-gen-go-grpc": "v1.6.2",
@@ -94,8 +107,8 @@ def main() -> int:
     """
     parser = argparse.ArgumentParser(description="Generate code from the contract, or check it.")
     modes = parser.add_mutually_exclusive_group()
-    for name, action in (("check", check), ("lint", lint), ("breaking", breaking)):
-        modes.add_argument(f"--{name}", dest="mode", action="store_const", const=action)
+    for action in (check, verify, lint, breaking):
+        modes.add_argument(f"--{action.__name__}", dest="mode", action="store_const", const=action)
     parser.set_defaults(mode=write)
     mode: Callable[[], int] = parser.parse_args().mode
     try:
@@ -110,6 +123,7 @@ def write() -> int:
     with tempfile.TemporaryDirectory() as made:
         generate(Path(made))
         install(Path(made), REPOSITORY)
+    (REPOSITORY / CHECKSUM).write_text(f"{checksum(REPOSITORY)}\n")
     print(f"generated: {', '.join(str(place) for place in GENERATED)}")
     return 0
 
@@ -125,6 +139,25 @@ def check() -> int:
     print("\n".join(lines))
     print("generated code: out of date, run `just gen`")
     return 1
+
+
+def verify(tree: Path = REPOSITORY) -> int:
+    """Like `check`, but trusts the last run, since building the generators takes minutes."""
+    if (tree / CHECKSUM).read_text().strip() == checksum(tree):
+        print("generated code: current")
+        return 0
+    print("generated code: it or its inputs have changed, run `just gen`")
+    return 1
+
+
+def checksum(tree: Path) -> str:
+    """Hashes the names and contents of the generators' inputs and outputs."""
+    inputs = (path for pattern in INPUTS for path in (tree / "proto").glob(pattern))
+    digest = hashlib.sha256()
+    for path in sorted([*inputs, *_files(tree)]):
+        digest.update(f"{path.relative_to(tree).as_posix()}\0".encode())
+        digest.update(hashlib.sha256(path.read_bytes()).digest())
+    return digest.hexdigest()
 
 
 def lint() -> int:

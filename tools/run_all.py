@@ -32,7 +32,7 @@ from tools.digest import digest, from_output, from_report
 
 ROOT = Path(__file__).resolve().parent.parent
 WIDTH = 4  # on two cores: tests with real processes spend much of their time waiting
-CHECK_TIMEOUT_S = 1800  # the first run builds the generators of three languages
+CHECK_TIMEOUT_S = 1800  # the first run compiles all dependencies
 TESTS_TIMEOUT_S = 1500
 
 
@@ -94,7 +94,7 @@ PARTS = (
     check("lint", "just", "lint"),
     check("types", "just", "types"),
     check("layers", "just", "layers"),
-    check("generated code", "just", "gen-check"),
+    check("generated code", "just", "gen-verify"),
     check("proto lint", "just", "proto-lint"),
     check("proto breaking", "just", "proto-breaking"),
     check(TYPESCRIPT, "just", "sdk-typescript"),

@@ -1,7 +1,7 @@
 """Runs the tests that are too slow for CI: `./justw campaign long`.
 
 They are those marked `long`, all scenarios of the Java example, the links and examples of Rust's
-reference, and the tests of the history checker.
+reference, the tests of the history checker, and a fresh run of the code generators.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ def main(arguments: Sequence[str]) -> int:
         (sys.executable, "-m", "cronoq_conformance", "--quiet", "--lang=java", "--jobs=2"),
         ("just", "sdk-rust-doc"),
         ("just", "history"),
+        ("just", "gen-check"),
     )
     codes = [subprocess.call(command) for command in commands]
     return int(any(codes))

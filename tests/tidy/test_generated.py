@@ -3,6 +3,7 @@
 `just gen-check` compares it with the protos; these tests cover that check without a generator.
 """
 
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -107,6 +108,32 @@ def test_installing_leaves_no_difference(tmp_path: Path) -> None:
     found = tree(tmp_path / "tree", {"changed.py": "2", "gone.py": "1"})
     gen.install(made, found)
     assert gen.differences(made, found) == []
+
+
+@pytest.mark.parametrize(
+    "changed",
+    [
+        "proto/cronoq/v1/task.proto",
+        "proto/cronoq/v1/new.proto",
+        "proto/buf.gen.yaml",
+        "proto/derived/needs.py",
+        f"{gen.RUST}/mod.rs",
+        f"{gen.GO}/new.go",
+        gen.GO_REASONS,
+    ],
+    ids=str,
+)
+def test_the_checksum_covers_inputs_and_outputs(tmp_path: Path, changed: str) -> None:
+    """CI notices an edit or a new file without running the generators."""
+    shutil.copytree(ROOT / "proto", tmp_path / "proto")
+    for place in gen.GENERATED:
+        shutil.copytree(ROOT / place, tmp_path / place)
+    shutil.copy(ROOT / gen.GO_REASONS, tmp_path / gen.GO_REASONS)
+    (tmp_path / gen.CHECKSUM).write_text(gen.checksum(ROOT))
+    assert gen.verify(tmp_path) == 0
+    with (tmp_path / changed).open("a") as file:
+        file.write("\n")
+    assert gen.verify(tmp_path) == 1
 
 
 def test_a_missing_toolchain_is_an_error_that_says_what_to_install(
