@@ -17,6 +17,7 @@ from demo.languages import build, languages
 ROOT = Path(__file__).resolve().parents[2]
 
 
+@pytest.mark.long
 def test_workers_in_all_languages_finish_tasks_and_end_in_order() -> None:
     """Each is built from its SDK's example, gets tasks of its own, and succeeds in all of them."""
     command = [sys.executable, "-m", "demo.main", "--languages", "--rounds", "2"]

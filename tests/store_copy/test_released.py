@@ -13,7 +13,7 @@ from cronoq_server.stores.base import Unusable
 from cronoq_server.testing import ManualClock
 from tests.api.conftest import serving
 from tests.api.web import browsing
-from tests.released.stores.conftest import STORES, Restored
+from tests.released.stores.conftest import STORES, Restored, cases
 from tests.released.stores.snapshot import HERE, SCHEMA, read_http, read_rows
 from tests.released.stores.test_released_stores import differences
 from tests.released.stores.test_released_workflows import WITH_WORKFLOWS
@@ -40,7 +40,7 @@ def without_positions(value: Any) -> Any:
     return [without_positions(item) for item in value] if isinstance(value, list) else value
 
 
-@pytest.mark.parametrize("restored", FILES, indirect=True)
+@pytest.mark.parametrize("restored", cases(FILES), indirect=True)
 async def test_everything_arrives(restored: Restored, move: Move) -> None:
     """Rows, outputs, logs and schedules read as the release recorded them."""
     target = await moved(restored, move)
@@ -57,7 +57,7 @@ async def test_everything_arrives(restored: Restored, move: Move) -> None:
     assert differences(recorded, shown) == []
 
 
-@pytest.mark.parametrize("restored", sorted({*FILES} & {*WITH_WORKFLOWS}), indirect=True)
+@pytest.mark.parametrize("restored", cases({*FILES} & {*WITH_WORKFLOWS}), indirect=True)
 async def test_sleeping_and_failed_tasks_go_on(restored: Restored, move: Move) -> None:
     """No step runs again."""
     target = await moved(restored, move)
@@ -74,7 +74,7 @@ async def test_sleeping_and_failed_tasks_go_on(restored: Restored, move: Move) -
     ]
 
 
-@pytest.mark.parametrize("restored", sorted({*STORES} - {*FILES}), indirect=True)
+@pytest.mark.parametrize("restored", cases({*STORES} - {*FILES}), indirect=True)
 async def test_a_released_database_is_refused_and_not_migrated(
     restored: Restored, move: Move, cluster: Cluster
 ) -> None:

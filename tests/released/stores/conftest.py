@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,6 +15,16 @@ from tests.released.stores.snapshot import HERE, SCHEMA, configuration
 from tests.stores.pg import Cluster, running_cluster
 
 STORES = sorted(file.parent.name for file in HERE.glob("*/expected.json"))
+BETWEEN_RELEASES = ("20c6a8f", "bbf8b3b", "3ae96a2", "7be050e7", "9b910f3a", "ad84b3de7")
+"""Left to the long run: the released stores pass through the same migrations."""
+
+
+def cases(names: Iterable[str]) -> list[Any]:
+    """Stores as parameters of `restored`."""
+    return [
+        pytest.param(name, marks=pytest.mark.long if name.endswith(BETWEEN_RELEASES) else ())
+        for name in sorted(names)
+    ]
 
 
 class Restored(NamedTuple):
@@ -39,7 +49,7 @@ async def load_dump(url: str, schema: str, directory: Path) -> None:
     await db.close()
 
 
-@pytest.fixture(params=STORES)
+@pytest.fixture(params=cases(STORES))
 async def restored(request: pytest.FixtureRequest, cluster: Cluster, tmp_path: Path) -> Restored:
     """Each store in turn."""
     directory, kind = HERE / request.param, request.param.partition("-")[0]

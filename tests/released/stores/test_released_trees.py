@@ -14,14 +14,14 @@ from cronoq import Client, TaskFilter, TaskStatus
 from cronoq_server.testing import ManualClock
 from tests.api.conftest import serving
 from tests.api.webhooks.servers import eventually
-from tests.released.stores.conftest import STORES, Restored
+from tests.released.stores.conftest import STORES, Restored, cases
 from tests.released.stores.record_trees import read_previews, suspended
 from tests.released.stores.trees import Trees
 from tests.released.stores.workflows import SLEEP_S
 
 EARLIER = ("97c43b6", "20c6a8f", "dea2698", "bbf8b3b", "72d0c2b", "3ae96a2")
 WITH_TREES = [name for name in STORES if not name.endswith(EARLIER)]
-pytestmark = pytest.mark.parametrize("restored", WITH_TREES, indirect=True)
+pytestmark = pytest.mark.parametrize("restored", cases(WITH_TREES), indirect=True)
 
 
 class Upgraded:

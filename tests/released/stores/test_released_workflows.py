@@ -11,11 +11,11 @@ import pytest
 from cronoq import Client
 from cronoq_server.testing import ManualClock
 from tests.api.conftest import serving
-from tests.released.stores.conftest import STORES, Restored
+from tests.released.stores.conftest import STORES, Restored, cases
 from tests.released.stores.workflows import SLEEP_S, Workflows
 
 WITH_WORKFLOWS = [name for name in STORES if not name.endswith(("97c43b6", "20c6a8f"))]
-pytestmark = pytest.mark.parametrize("restored", WITH_WORKFLOWS, indirect=True)
+pytestmark = pytest.mark.parametrize("restored", cases(WITH_WORKFLOWS), indirect=True)
 
 
 class Upgraded(NamedTuple):
