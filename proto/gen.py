@@ -67,7 +67,7 @@ INPUTS = (
     "cronoq/**/*.proto",
     "derived/*.py",
     "gen.py",
-    "package-lock.json",
+    "package*.json",
     "requirements.txt",
     "third_party/**/*.proto",
 )

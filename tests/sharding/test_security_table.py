@@ -131,7 +131,7 @@ async def test_a_token_is_good_for_the_same_at_any_shard_over_http(pair: Guarded
             assert reported.here != "OK" or reported.there == "OK"
 
 
-@over_each_connection(short=None)
+@over_each_connection(short="plain")
 async def test_a_forged_mark_gains_nothing(pair: Guarded) -> None:
     """Whoever says that his call was passed on is held to all that others are, and goes nowhere."""
     for method in methods():
