@@ -168,6 +168,21 @@ def test_a_name_that_a_restore_moves_aside_is_warned_of(folder, capsys):
     assert "a restore moves queue.db*" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("suffix", ["journal", "wal", "shm", "figures-wal", "logs", "orphaned"])
+def test_a_name_of_the_stores_own_files_is_refused(folder, capsys, suffix):
+    """SQLite would delete such a backup, or a server would fail on it."""
+    assert back_up(folder, f"../queue.db-{suffix}") == 1
+    assert "reserved for the store's own files" in capsys.readouterr().err
+    assert not (folder.parent / f"queue.db-{suffix}").exists()
+    assert back_up(folder, f"queue.db-{suffix}") == 0
+
+
+def test_a_missing_directory_is_named(folder, capsys):
+    """The error of the system would name the temporary copy."""
+    assert back_up(folder, "monday/copy.db") == 1
+    assert "monday: there is no such directory" in capsys.readouterr().err
+
+
 def test_a_missing_disk_of_the_figures_is_named(folder, capsys):
     """Otherwise it looks like a store without figures."""
     figures = folder.parent / "queue.db-figures"

@@ -21,6 +21,7 @@ from cronoq_server.stores.sqlite.damage import SQLITE_ERRORS
 from cronoq_server.stores.sqlite.file import (
     check_length,
     journal_paths,
+    orphan_marker_of,
     schema_version,
     warn_of_aliases,
 )
@@ -49,6 +50,10 @@ def back_up(store: StoreSettings, target: Path) -> list[Path]:
         raise Unusable(f"{source}: there is no such store")
     warn_of_aliases(source)
     folder = os.path.realpath(target.parent)  # `tempfile` collapses `..` without following links
+    if not os.path.isdir(folder):
+        raise Unusable(f"{target.parent}: there is no such directory")
+    if Path(folder, target.name) in _reserved_paths(source):
+        raise Unusable(f"{target} is reserved for the store's own files: choose another name")
     try:
         with tempfile.TemporaryDirectory(".partial", f"{target.name}.", folder) as name:
             staged = Path(name) / "store"
@@ -59,6 +64,14 @@ def back_up(store: StoreSettings, target: Path) -> list[Path]:
     except (OSError, *SQLITE_ERRORS) as error:
         raise Unavailable(f"{source} to {target}: {error}") from error
     return [target, *([logs] if has_logs else []), *([figures] if has_figures else [])]
+
+
+def _reserved_paths(store: Path) -> set[Path]:
+    """Where SQLite or a server would take a backup for a file of its own, and may delete it."""
+    paths = [orphan_marker_of(store), directory_of(store), file_of(store)]
+    for database in (store, file_of(store)):
+        paths += [*journal_paths(database), Path(f"{os.path.realpath(database)}-journal")]
+    return {Path(os.path.realpath(path)) for path in paths}
 
 
 def _check_unused(target: Path) -> None:
