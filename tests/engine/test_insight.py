@@ -45,6 +45,11 @@ def load(world: World, **asked):
         ("Server error 'no user bob'", "Server error '#'"),
         ("HTTP 503 from 10.0.0.7:443 for cus_9fK2", "HTTP 503 from # for cus_#"),
         ("no mailbox a\u0266a@example.org", "no mailbox #"),  # its capital is among the CJK blocks
+        ("to \ua78cyar@example.org or \uabb3\u13f8@example.org", "to # or #"),
+        ("to jose\u0301@example.org or \u0930\u093e\u092e@example.org", "to # or #"),
+        ("to o'brien@example.org or ann.d'arcy@example.org", "to # or #"),
+        ("refused b'ann@example.org'", "refused b'#'"),
+        ("refused {'ann@example.org': 1}", "refused {'#': #}"),
         ("a.b@example.org: 0a1b2c3d-abcd-4abc-abcd-0123456789ab", "#: #"),
         ('Traceback (most recent call last):\n  File "a", line 1\nKeyError: x', "KeyError: x"),
         ("450 4.2.1 box 7 is busy", "450 4.2.1 box # is busy"),
