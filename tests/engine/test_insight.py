@@ -49,6 +49,8 @@ def load(world: World, **asked):
         ("to jose\u0301@example.org or \u0930\u093e\u092e@example.org", "to # or #"),
         ("to o'brien@example.org or ann.d'arcy@example.org", "to # or #"),
         ("refused b'ann@example.org'", "refused b'#'"),
+        ("VALUES (N'ann@example.org (Ann)', N'Paris')", "VALUES (N'#', N'#')"),
+        ("file 'a.txt'\u09c7 is missing", "file '#'\u09c7 is missing"),
         ("refused {'ann@example.org': 1}", "refused {'#': #}"),
         ("a.b@example.org: 0a1b2c3d-abcd-4abc-abcd-0123456789ab", "#: #"),
         ('Traceback (most recent call last):\n  File "a", line 1\nKeyError: x', "KeyError: x"),

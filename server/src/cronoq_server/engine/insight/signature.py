@@ -9,14 +9,13 @@ NO_MESSAGE = "(no message)"
 
 _TRACEBACK = "Traceback (most recent call last):"
 _UNINDENTED = re.compile(r"\n(\S.*)")
-_UNSPACED = r"\u0e00-\u0eff\u2e80-\ua4cf\uac00-\ud7ff"
-_MARKS = r"\u0300-\u036f\u0591-\u05bd\u064b-\u065f\u0900-\u0963\u0966-\u0dff"
-"""Accents, vowel points, and the Indic scripts for their vowel signs: `re` has none in a word."""
-_LETTER = rf"(?-i:[^\W{_UNSPACED}]|[{_MARKS}])"
+_LETTER = r"(?-i:[^\W\u0e00-\u0eff\u2e80-\ua4cf\uac00-\ud7ff])"
 """What continues a word; Chinese, Japanese, Korean, Thai and Lao put no space around a value.
 
 Folding the case of these ranges would take a tenth of the server's start.
 """
+_MARK = r"(?-i:[\u0300-\u036f\u0591-\u05bd\u064b-\u065f\u0900-\u0963\u0966-\u0dff])"
+"""An accent, a vowel point or an Indic vowel sign, which `re` does not count as part of a word."""
 _VARIABLE = re.compile(
     rf"""
       (?P<kept>  # status codes and exception classes distinguish causes
@@ -32,9 +31,8 @@ _VARIABLE = re.compile(
       )
     | (?<![a-z0-9])[0-9a-f]{{8}}(?:-[0-9a-f]{{4}}){{3}}-[0-9a-f]{{12}}(?![a-z0-9])
     | (?<!{_LETTER})(?<![.+-])
-      (?:{_LETTER}|[.+-])++
-      (?:'(?![^\s']*')(?:{_LETTER}|[.+-])++)?  # o'brien, but not b'ann@example.com'
-      @(?:(?:{_LETTER}|[.-])+|[\w.-]+)
+      (?:{_LETTER}|[.+-]|{_MARK}|(?<=\b[do])'\b)++  # o'brien, but b' opens a quotation
+      @(?:(?:{_LETTER}|[.-]|{_MARK})+|[\w.-]+)
     | (?<![\w.+-])[\w.+-]+(?<!{_LETTER})(?<![.+-])@[\w.-]+  # its name is in such a script too
     | (?<![\w.+-])(?:(?!{_LETTER})\w){{1,4}}\d{{1,4}}  # a name; more is a phrase, or an account
       @(?:(?:{_LETTER}|[.-])+|[\w.-]+)
