@@ -135,14 +135,17 @@ def _backlogs() -> str:
         "held": "held back",
         "estimate_mb": "estimate, MB",
         "peak_mb": "peak, MB",
+        "restart_s": "restart, s",
         "restart_peak_mb": "peak of the restart, MB",
         "clearing_peak_mb": "peak until cleared, MB",
     }
+    result = _load("memory-backlogs")
+    backlogs = [result | row for row in result["backlogs"]]  # an older row names its own commit
     rows = [
         (row["backlog"], NAMES[row["store"]], *(_cell(row[name]) for name in columns))
-        for row in _load("memory-backlogs")["backlogs"]
+        for row in backlogs
     ]
-    return _table([("backlog", "store", *columns.values()), *rows])
+    return _dated(_table([("backlog", "store", *columns.values()), *rows]), *backlogs)
 
 
 def _celery() -> str:
