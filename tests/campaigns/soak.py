@@ -70,6 +70,7 @@ REST_S = RECOVERED_S + WINDOW_S
 KEEPS = "retention_s = 60\nkeep_finished_s = 120\nprune_interval_s = 10\n"
 LIMITS = "key_retention_s = 60\n"
 FIXED_NURSERY = ("--min-semi-space-size=4", "--max-semi-space-size=4")
+NO_OPTIMIZERS = ("--no-maglev", "--no-turbofan")
 UNMAP_WHEN_FREED = "MALLOC_MMAP_THRESHOLD_=8192"
 
 
@@ -77,12 +78,13 @@ def steady(command: Sequence[str]) -> list[str]:
     """Keeps Node from holding on to unused memory, which can hide a leak or look like one.
 
     V8 resizes its young generation, and glibc keeps about 9 MiB for each of V8's background
-    threads after that thread has freed it.
+    threads after that thread has freed it. Code that runs only during faults becomes hot slowly,
+    so V8 would also go on compiling it, and storing the result, for the whole run.
     """
     program, *arguments = command
     if Path(program).name != "node":
         return list(command)
-    return ["env", UNMAP_WHEN_FREED, program, *FIXED_NURSERY, *arguments]
+    return ["env", UNMAP_WHEN_FREED, program, *FIXED_NURSERY, *NO_OPTIMIZERS, *arguments]
 
 
 class Injected(msgspec.Struct, frozen=True):
