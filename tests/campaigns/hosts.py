@@ -113,4 +113,10 @@ def main(arguments: list[str]) -> int:
             except BROKEN:
                 summary.failures += 1
                 print(f"BROKEN: seed {seed}\n{traceback.format_exc()}", flush=True)
+    possible = {fault.name for fault in FAULTS if options.store in fault.stores}
+    if options.save and (missing := sorted(possible - summary.faults.keys())):
+        summary.finish(saves=False)
+        needs = "all faults need enough --episodes, root, ip, iptables and libfaketime"
+        print(f"not saved, since the run lacks {', '.join(missing)}: {needs}", file=sys.stderr)
+        return 1 if summary.failures else 2
     return summary.finish(saves=options.save)

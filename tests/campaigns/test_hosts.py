@@ -75,6 +75,14 @@ def test_missing_go_is_reported(
     assert "Go: install it" in capsys.readouterr().err
 
 
+def test_a_run_without_all_faults_is_not_saved(monkeypatch, capsys) -> None:
+    """It would replace a published run that had them."""
+    monkeypatch.setattr(hosts, "build_checker", lambda folder: folder)
+    monkeypatch.setattr("tests.campaigns._summary.save", lambda *_: pytest.fail("saved"))
+    assert hosts.main(["--relays", "--parts", "0", "--save"]) == 2
+    assert "clocks-apart" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("store", ["postgres", "sqlite"])
 @pytest.mark.long
 def test_a_fault_between_hosts_violates_no_invariant(
