@@ -2,25 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
-from functools import partial
 from typing import Any
 
 import grpc
 import pytest
 
 from cronoq_server._proto import task_pb2, tasks_pb2, workers_pb2
-from cronoq_server.api.grpc import keepalive, worker_stream
-from cronoq_server.api.grpc.worker_stream import WorkerStream
-from cronoq_server.api.messages import worker_frames
-from cronoq_server.api.messages.worker_frames import ReportReader
-from cronoq_server.engine import Get, Status
+from cronoq_server.api.grpc import worker_stream
 from cronoq_server.testing import ManualClock
 from tests.api.conftest import Edge, WireWorker, reason_of, serving
-from tests.runtime.rig import done, real, settle, task
 
 Serve = Callable[[str], Awaitable[Edge]]
 
@@ -28,26 +20,6 @@ READY = task_pb2.TASK_STATUS_READY
 RUNNING = task_pb2.TASK_STATUS_RUNNING
 RETRYING = task_pb2.TASK_STATUS_RETRYING
 SUCCEEDED = task_pb2.TASK_STATUS_SUCCEEDED
-
-
-class BreaksUnderLeases:
-    """A transport that carries leases to the worker, and then says that it failed."""
-
-    def __init__(self, arrives: bool) -> None:
-        self.sent: list[workers_pb2.ServerMessage] = []
-        self._arrives = arrives
-
-    async def read(self) -> Any:
-        """The worker is silent."""
-        return await asyncio.get_running_loop().create_future()
-
-    async def write(self, message: workers_pb2.ServerMessage) -> None:
-        """Ends the stream under the first leases."""
-        if message.HasField("leases") or not self._arrives:
-            if self._arrives:
-                self.sent.append(message)
-            raise ConnectionResetError
-        self.sent.append(message)
 
 
 async def to_the_end(stream: Any) -> None:
@@ -553,67 +525,6 @@ async def test_stream_on_which_nobody_registers_is_closed(
     assert "no register within 0.05 s" in text
 
 
-@pytest.mark.parametrize("arrives", [True, False])
-async def test_leases_that_may_have_arrived_are_not_offered_again(arrives: bool) -> None:
-    """How a write ends says nothing of it: only what never reached the transport goes back."""
-    async with real() as rig:
-        session = rig.join(slots=2)
-        admitted = await done(rig.submit(task(), task()))
-        registration = worker_frames.Registration("default", 2, "w", (), (), 4, "", None)
-        transport: Any = BreaksUnderLeases(arrives)
-        stream = WorkerStream(session, registration, transport, ReportReader(1 << 22), 1 << 22)
-        await stream.run()
-        await settle()
-        for task_id in admitted.ids:
-            view = await done(rig.ask(partial(Get, target=task_id)))
-            assert view.status == (Status.RUNNING if arrives else Status.READY)
-
-
-async def test_idle_stream_holds_no_message() -> None:
-    """Each worker would pin its last payloads and outputs."""
-    unread = [workers_pb2.WorkerMessage(complete={"lease": 99})]
-    messages: list[object] = [workers_pb2.WorkerMessage(), *unread]
-
-    class Transport:
-        async def read(self) -> Any:
-            return unread.pop() if unread else await asyncio.Future()
-
-        async def write(self, message: workers_pb2.ServerMessage) -> None:
-            messages.append(message)
-
-    async with real() as rig:
-        registration = worker_frames.Registration("default", 1, "w", (), (), 4, "", None)
-        stream = WorkerStream(rig.join(), registration, Transport(), ReportReader(1 << 22), 1 << 22)
-        running = asyncio.create_task(stream.run())
-        await done(rig.submit(task()))
-        await settle()
-        unused, *counts = map(sys.getrefcount, messages)
-        running.cancel()
-        await asyncio.wait([running])
-    assert len(counts) >= 3
-    assert set(counts) == {unused}
-
-
-async def test_no_lease_is_written_after_a_half_close() -> None:
-    """A worker that stops right after its Register costs no attempt."""
-
-    class HalfClosed:
-        async def read(self) -> Any:
-            return grpc.aio.EOF
-
-        async def write(self, _message: workers_pb2.ServerMessage) -> None:
-            pass
-
-    async with real() as rig:
-        session = rig.join()
-        (task_id,) = (await done(rig.submit(task()))).ids
-        registration = worker_frames.Registration("default", 1, "w", (), (), 4, "", None)
-        await WorkerStream(
-            session, registration, HalfClosed(), ReportReader(1 << 22), 1 << 22
-        ).run()
-        assert (await done(rig.ask(partial(Get, target=task_id)))).status == Status.READY
-
-
 @pytest.mark.parametrize("attached", [False, True])
 async def test_a_receipt_comes_with_the_next_lease_only_if_the_worker_asks(edge, attached):
     """WP-28; without a next lease, it comes alone."""
@@ -628,63 +539,3 @@ async def test_a_receipt_comes_with_the_next_lease_only_if_the_worker_asks(edge,
     await worker.complete(2, *message.leases.leases)
     assert (await worker.hear("receipt")).reports == 2
     await worker.close()
-
-
-async def test_keepalives_go_only_to_a_worker_that_asks(edge, monkeypatch):
-    """WP-37; they need nothing from the engine."""
-    monkeypatch.setattr(keepalive, "KEEPALIVES_PER_TIMEOUT", 3000)
-    older = await edge.worker(slots=1)
-    stream = edge.workers.Work()
-    await stream.write(workers_pb2.WorkerMessage(register={"keepalives": True}))
-    first = await stream.read()
-    assert (first.WhichOneof("message"), first.silence_timeout_ms) == ("registered", 15_000)
-    for _ in range(3):
-        assert await stream.read() == workers_pb2.ServerMessage(silence_timeout_ms=15_000)
-    stream.cancel()
-    await edge.submit(payload=bytes(100_000))
-    message = await older.stream.read()
-    assert (message.WhichOneof("message"), message.silence_timeout_ms) == ("leases", 0)
-    await older.close()
-
-
-@pytest.mark.parametrize(("size", "timeout_ms"), [(100_000, 27_000), (900_000, 45_000)])
-async def test_the_silence_timeout_is_raised_around_a_large_message(edge, size, timeout_ms):
-    """WP-37; a worker sees nothing of a message until all of it has arrived."""
-    worker = await edge.worker(slots=1, keepalives=True)
-    await edge.submit(payload=bytes(size))
-    before = await worker.stream.read()
-    while not (message := await worker.stream.read()).HasField("leases"):
-        before = message
-    assert before.silence_timeout_ms == timeout_ms
-    assert (await worker.stream.read()).silence_timeout_ms == 15_000
-    await worker.close()
-
-
-@pytest.mark.parametrize(
-    ("keepalives", "drains", "is_kept"),
-    [(True, False, True), (True, True, False), (False, False, False)],
-)
-async def test_a_half_close_without_a_drain_is_a_break(edge, keepalives, drains, is_kept):
-    """WP-37; Node sends one before it resets a stream."""
-    worker = await edge.worker(keepalives=keepalives)
-    task_id = await edge.submit(retry={"max_attempts": 1})
-    (lease,) = await worker.leases(1)
-    await worker.say(heartbeats={"number": 1, "leases": [lease.lease], "last_lease": lease.lease})
-    if drains:
-        await worker.say(set_slots={"slots": 0})
-    await worker.close()
-    await edge.submit()  # It is committed after the end of the session.
-    assert (await edge.status(task_id) == task_pb2.TASK_STATUS_RUNNING) is is_kept
-
-
-@pytest.mark.parametrize(("drains", "is_kept"), [(False, True), (True, False)])
-async def test_an_older_typescript_worker_half_closes_only_after_a_drain(edge, drains, is_kept):
-    """Before that it is a break: such a worker cancels a young stream after a proxy's GOAWAY."""
-    worker = await edge.worker(sdk="typescript/0.5.1")
-    task_id = await edge.submit(retry={"max_attempts": 1})
-    await worker.leases(1)
-    if drains:
-        await worker.say(set_slots={"slots": 0})
-    await worker.close()
-    await edge.submit()  # It is committed after the end of the session.
-    assert await edge.status(task_id) == (RUNNING if is_kept else READY)

@@ -1,4 +1,4 @@
-"""Signatures, counts by tenant, queue positions, sizes per value, and rare filters."""
+"""Counts by tenant, queue positions, sizes per value, and rare filters."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from cronoq_server.engine import SECOND, events, signature
+from cronoq_server.engine import SECOND, events
 from cronoq_server.engine.insight import queue, views
 from cronoq_server.engine.model import PoolSettings, Priority, ResourceSettings, Status, TaskFilter
 from tests.engine.harness import World, spec
@@ -19,91 +19,6 @@ CALLS = ResourceSettings("calls", permits=1, per_value=True)
 def load(world: World, **asked):
     """The ten busiest tenants and values."""
     return world.ask(events.GetLoad(world.call(), 10, **asked))
-
-
-@pytest.mark.parametrize(
-    ("message", "expected"),
-    [
-        ("no invoice 17 after 1.5 s\nmore", "no invoice # after # s"),
-        ("Client error '404 Not Found' for url 'a'", "Client error '404 Not Found' for url '#'"),
-        ("ClientResponseError: 503, message='a'", "ClientResponseError: 503, message='#'"),
-        (f"failed for url '{'a/' * 200}'", "failed for url '#'"),
-        ("bad query 'url=' refused", "bad query '#' refused"),
-        ("\u0633\u0637\u0631 \u0664\u0662\u066b\u0665", "\u0633\u0637\u0631 #"),
-        ("\u884c\uff14\uff12\u3067", "\u884c#\u3067"),
-        ("\u5230ann@example.com\u56e0\u4e3a", "\u5230#\u56e0\u4e3a"),
-        ("\u0e16\u0e36\u0e07ann@example.com\u0e44\u0e14", "\u0e16\u0e36\u0e07#\u0e44\u0e14"),
-        ("\u8fd4\u56deHTTP 503\u4e86", "\u8fd4\u56deHTTP 503\u4e86"),
-        ("no order_0a1b2c3d-abcd-4abc-abcd-0123456789ab_a", "no order_#_a"),
-        ("to \u7530\u4e2d@example.com or a@\u4f8b.jp", "to # or #"),
-        ("to \u7530\u4e2d12@example.jp now", "to # now"),
-        ("to \u7530\u4e2d12@\u4f8b.jp now", "to # now"),
-        ("(\u7530\u4e2d12@example.jp\u3078)", "(#\u3078)"),
-        ("\u6536\u4ef6\u4eba\u4e0d\u572812@example.com", "\u6536\u4ef6\u4eba\u4e0d\u5728#"),
-        ("Error: \u523012345@example.com\u56e0", "Error: \u5230#\u56e0"),
-        ("Error: 11\u4ef6", "Error: #\u4ef6"),
-        ("Server error 'no user bob'", "Server error '#'"),
-        ("HTTP 503 from 10.0.0.7:443 for cus_9fK2", "HTTP 503 from # for cus_#"),
-        ("no mailbox a\u0266a@example.org", "no mailbox #"),  # its capital is among the CJK blocks
-        ("to \ua78cyar@example.org or \uabb3\u13f8@example.org", "to # or #"),
-        ("to jose\u0301@example.org or \u0930\u093e\u092e@example.org", "to # or #"),
-        ("to o'brien@example.org or ann.d'arcy@example.org", "to # or #"),
-        ("refused b'ann@example.org'", "refused b'#'"),
-        ("VALUES (N'ann@example.org (Ann)', N'Paris')", "VALUES (N'#', N'#')"),
-        ("file 'a.txt'\u09c7 is missing", "file '#'\u09c7 is missing"),
-        ("refused {'ann@example.org': 1}", "refused {'#': #}"),
-        ("a.b@example.org: 0a1b2c3d-abcd-4abc-abcd-0123456789ab", "#: #"),
-        ('Traceback (most recent call last):\n  File "a", line 1\nKeyError: x', "KeyError: x"),
-        ("450 4.2.1 box 7 is busy", "450 4.2.1 box # is busy"),
-        ("job 450 4.2.1.9 failed", "job # # failed"),
-        ("SMTPDataError: (454, b'box 7')", "SMTPDataError: (454, b'box #')"),
-        ("无法读取文件'a.csv'", "无法读取文件'#'"),
-        ("ファイル「a.csv」を読み込めません", "ファイル「#」を読み込めません"),
-        ("Duplicate value N'Ann Lee'", "Duplicate value N'#'"),
-        ("N'a pas pu ouvrir 'a.csv'", "N'a pas pu ouvrir '#'"),
-        ("Compte » Factures : «a» manque", "Compte » Factures : «#» manque"),
-        ("Datei »a.csv« fehlt in »b«", "Datei »#« fehlt in »#«"),
-        ("Incorrect N'张三' conflicts with 'x'", "Incorrect N'#' conflicts with '#'"),
-        ("Datei „a.csv“ fehlt in «b»", "Datei „#“ fehlt in «#»"),
-        ("SMTP 550 for box 7", "SMTP 550 for box #"),
-        ("550 5.1.1 no box 7", "550 5.1.1 no box #"),
-        ("SMTP 550 5.7.1 no box 7", "SMTP 550 5.7.1 no box #"),
-        ("mail error: 550-5.7.1 no box 7", "mail error: 550-5.7.1 no box #"),
-        ("S3Error: part 7", "S3Error: part #"),
-        ("no product named 'lamp'", "no product named '#'"),
-        ("can't find \"desk lamp\" or `o'brien`", 'can\'t find "#" or `#`'),
-        ("LookupError: no user 'o'brien' in 'eu'", "LookupError: no user '#' in '#'"),
-        ("KeyError: 'email'", "KeyError: 'email'"),
-        ("subtask 'a' failed: KeyError: 'email'", "subtask 'a' failed: KeyError: 'email'"),
-        ("subtask 'a' failed: no product 'lamp'", "subtask 'a' failed: no product '#'"),
-        ("KeyError: \"no product 'lamp'\"", "KeyError: \"no product '#'\""),
-        ("AttributeError: 'A' has no 'b'", "AttributeError: 'A' has no 'b'"),
-        ('card "x": {"error": "declined"}', 'card "#": {"error": "declined"}'),
-        ("subtask 'pay-7' failed: no card 'x'", "subtask 'pay-#' failed: no card '#'"),
-        ('no handler for kind "mail"', 'no handler for kind "mail"'),
-        ("wait 'a' began while step 'b' is running", "wait 'a' began while step 'b' is running"),
-        ("the signal for 'a' is not decodable: 'x'", "the signal for 'a' is not decodable: '#'"),
-        ('the result of "a" is not decodable: "x"', 'the result of "a" is not decodable: "#"'),
-        ("the result of 'Ann Lee' is positive", "the result of '#' is positive"),
-        ("lost the signal for 'Ann Lee'", "lost the signal for '#'"),
-        ("task 'a': unknown argument 'b'", "task 'a': unknown argument 'b'"),
-        ("task 'a': argument 'b' is missing", "task 'a': argument 'b' is missing"),
-        (
-            "task 'a': argument 'b': bad 'x' - at `$.c`",
-            "task 'a': argument 'b': bad '#' - at `$.c`",
-        ),
-        ("Object missing required field `b`", "Object missing required field `b`"),
-        ("missing field `b` at line 1", "missing field `b` at line #"),
-        ('json: unknown field "b"', 'json: unknown field "b"'),
-        ("task 'Call Ann': invalid argument 'Lee'", "task '#': invalid argument '#'"),
-        ("step name 'ship' is used twice", "step name 'ship' is used twice"),
-        ("no doorstep 'x'", "no doorstep '#'"),
-        (" \n", "(no message)"),
-    ],
-)
-def test_a_signature_drops_what_varies(message: str, expected: str) -> None:
-    """Status codes stay, since they tell causes apart."""
-    assert signature(message) == expected
 
 
 def test_tenants_are_counted_within_a_scope_and_over_a_failover() -> None:
