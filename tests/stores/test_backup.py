@@ -160,21 +160,47 @@ def test_a_backup_succeeds_although_nobody_reads_its_output(folder):
     assert (folder / "copy.db").exists()
 
 
-def test_a_name_that_a_restore_moves_aside_is_warned_of(folder, capsys):
+@pytest.mark.parametrize("name", ["queue.db.bak", "queue.db-logs/copy.db", "queue.db.old/copy.db"])
+def test_a_name_that_a_restore_moves_aside_is_warned_of(folder, capsys, name):
     """Only in the store's own folder."""
-    assert back_up(folder, "queue.db.bak") == 0
+    for parent in (folder, folder.parent):
+        (parent / name).parent.mkdir(exist_ok=True)
+    assert back_up(folder, name) == 0
     assert "a restore moves" not in capsys.readouterr().err
-    assert back_up(folder, "../queue.db.bak") == 0
+    assert back_up(folder, f"../{name}") == 0
     assert "a restore moves queue.db*" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("suffix", ["journal", "wal", "shm", "figures-wal", "logs", "orphaned"])
+@pytest.mark.parametrize(
+    "suffix", ["journal", "wal", "shm", "figures-wal", "logs", "orphaned", "servers"]
+)
 def test_a_name_of_the_stores_own_files_is_refused(folder, capsys, suffix):
     """SQLite would delete such a backup, or a server would fail on it."""
     assert back_up(folder, f"../queue.db-{suffix}") == 1
     assert "reserved for the store's own files" in capsys.readouterr().err
     assert not (folder.parent / f"queue.db-{suffix}").exists()
     assert back_up(folder, f"queue.db-{suffix}") == 0
+
+
+@pytest.mark.parametrize(
+    ("directory", "name"), [("queue.db-servers", "copy.db"), ("queue.db-logs", "20270109.db")]
+)
+@pytest.mark.parametrize("is_linked", [False, True])
+def test_a_file_that_a_server_would_delete_is_refused(folder, capsys, directory, name, is_linked):
+    """It would pass for an old report of a server, or for a volume of the logs."""
+    own = folder.parent / directory
+    own.mkdir()
+    (folder / "link").symlink_to(own)
+    assert back_up(folder, f"link/{name}" if is_linked else f"../{directory}/{name}") == 1
+    assert "reserved for the store's own files" in capsys.readouterr().err
+    assert not os.listdir(own)
+
+
+def test_the_disk_of_the_logs_may_hold_backups(folder, capsys):
+    """A restore moves only the link to it."""
+    (folder.parent / "queue.db-logs").symlink_to(folder)
+    assert back_up(folder) == 0
+    assert not capsys.readouterr().err
 
 
 def test_a_missing_directory_is_named(folder, capsys):

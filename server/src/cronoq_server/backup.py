@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
-from cronoq_server.feeds.sqlite import directory_of, volume_files
+from cronoq_server.feeds.sqlite import directory_of, has_volume_name, volume_files
 from cronoq_server.figures.sqlite import file_of
 from cronoq_server.stores import StoreSettings
 from cronoq_server.stores.base import Unavailable, Unusable
@@ -27,6 +27,7 @@ from cronoq_server.stores.sqlite.file import (
 )
 from cronoq_server.stores.sqlite.forks import mark_as_backup
 from cronoq_server.stores.sqlite.offline import open_existing
+from cronoq_server.stores.sqlite.servers import registry_of
 
 _PROGRESS_INSTRUCTIONS = 1000
 
@@ -52,8 +53,8 @@ def back_up(store: StoreSettings, target: Path) -> list[Path]:
     folder = os.path.realpath(target.parent)  # `tempfile` collapses `..` without following links
     if not os.path.isdir(folder):
         raise Unusable(f"{target.parent}: there is no such directory")
-    if Path(folder, target.name) in _reserved_paths(source):
-        raise Unusable(f"{target} is reserved for the store's own files: choose another name")
+    if _is_reserved(Path(folder, target.name), source):
+        raise Unusable(f"{target} is reserved for the store's own files: choose another path")
     try:
         with tempfile.TemporaryDirectory(".partial", f"{target.name}.", folder) as name:
             staged = Path(name) / "store"
@@ -66,12 +67,16 @@ def back_up(store: StoreSettings, target: Path) -> list[Path]:
     return [target, *([logs] if has_logs else []), *([figures] if has_figures else [])]
 
 
-def _reserved_paths(store: Path) -> set[Path]:
-    """Where SQLite or a server would take a backup for a file of its own, and may delete it."""
-    paths = [orphan_marker_of(store), directory_of(store), file_of(store)]
+def _is_reserved(target: Path, store: Path) -> bool:
+    """Whether SQLite or a server would take a backup for a file of its own, and may delete it."""
+    if target.parent == registry_of(store).resolve():
+        return True
+    if target.parent == directory_of(store).resolve() and has_volume_name(target):
+        return True
+    paths = [orphan_marker_of(store), directory_of(store), file_of(store), registry_of(store)]
     for database in (store, file_of(store)):
         paths += [*journal_paths(database), Path(f"{os.path.realpath(database)}-journal")]
-    return {Path(os.path.realpath(path)) for path in paths}
+    return any(target == path.resolve() for path in paths)
 
 
 def _check_unused(target: Path) -> None:

@@ -80,7 +80,8 @@ def backup(config: Config, target: Path) -> bool:
         if path.is_symlink() and not path.exists():
             warning = f"{path} leads nowhere, so the backup has no {part}"
             print(f"cronoq-server: {warning}", file=sys.stderr)
-    if target.name.startswith(store.name) and target.parent.resolve() == store.parent.resolve():
+    moved_prefix = str(store.parent.resolve() / store.name)
+    if str(target.parent.resolve() / target.name).startswith(moved_prefix):
         warning = f"a restore moves {store.name}* aside, so give the backup another name or folder"
         print(f"cronoq-server: {warning}", file=sys.stderr)
     return True

@@ -67,7 +67,12 @@ def volume_files(directory: Path) -> list[Path]:
         files = list(directory.iterdir())
     except FileNotFoundError, NotADirectoryError:
         return []
-    return [file for file in files if file.suffix == ".db" and file.stem.isdecimal()]
+    return [file for file in files if has_volume_name(file)]
+
+
+def has_volume_name(file: Path) -> bool:
+    """Whether a file in the logs' directory is taken for a volume."""
+    return file.suffix == ".db" and file.stem.isdecimal()
 
 
 class _Damaged(sqlite3.DatabaseError):

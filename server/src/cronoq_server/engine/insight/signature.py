@@ -12,7 +12,7 @@ _UNINDENTED = re.compile(r"\n(\S.*)")
 _LETTER = r"(?-i:[^\W\u0e00-\u0eff\u2e80-\ua4cf\uac00-\ud7ff])"
 """What continues a word; Chinese, Japanese, Korean, Thai and Lao put no space around a value.
 
-Folding the case of these ranges would take a tenth of the server's start.
+Folding the case of these ranges would slow the server's start.
 """
 _MARK = r"(?-i:[\u0300-\u036f\u0591-\u05bd\u064b-\u065f\u0900-\u0963\u0966-\u0dff])"
 """An accent, a vowel point or an Indic vowel sign, which `re` does not count as part of a word."""

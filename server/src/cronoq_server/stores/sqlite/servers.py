@@ -18,9 +18,14 @@ from cronoq_server.stores.base import REPORT_TTL_S, ServerReport
 _decode = msgspec.msgpack.Decoder(tuple[str, bytes]).decode
 
 
+def registry_of(store: str | Path) -> Path:
+    """The directory of the reports. A server deletes any file in it that is old enough."""
+    return Path(f"{os.path.realpath(store)}-servers")
+
+
 def report_server(path: str, name: str, report: bytes | None) -> list[ServerReport]:
     """See `ServerRegistry.report_server`; blocks, and raises `OSError`."""
-    directory = Path(f"{os.path.realpath(path)}-servers")
+    directory = registry_of(path)
     directory.mkdir(mode=0o700, exist_ok=True)
     own = directory / hashlib.sha256(name.encode()).hexdigest()
     if report is None:
