@@ -4,47 +4,36 @@ from __future__ import annotations
 
 import re
 
+from cronoq_server.engine.insight.masks import LETTER, without_addresses, without_random_ids
+
 HEADLINE_MAX = 200
 NO_MESSAGE = "(no message)"
 
 _TRACEBACK = "Traceback (most recent call last):"
 _UNINDENTED = re.compile(r"\n(\S.*)")
-_LETTER = r"(?-i:[^\W\u0e00-\u0eff\u2e80-\ua4cf\uac00-\ud7ff])"
-"""What continues a word; Chinese, Japanese, Korean, Thai and Lao put no space around a value.
-
-Folding the case of these ranges would slow the server's start.
-"""
-_MARK = r"(?-i:[\u0300-\u036f\u0591-\u05bd\u064b-\u065f\u0900-\u0963\u0966-\u0dff])"
-"""An accent, a vowel point or an Indic vowel sign, which `re` does not count as part of a word."""
 _VARIABLE = re.compile(
     rf"""
       (?P<kept>  # status codes and exception classes distinguish causes
-        (?<!{_LETTER})
+        (?<!{LETTER})
         (?:(?:smtp|status|code|error)[ :=]{{1,3}})?  # or the word would take the first number
-        [45]\d\d[ -][45]\.\d{{1,3}}\.\d{{1,3}}(?!\.?{_LETTER})  # an SMTP reply
+        [45]\d\d[ -][45]\.\d{{1,3}}\.\d{{1,3}}(?!\.?{LETTER})  # an SMTP reply
         | (?<=\()[45]\d\d(?=,\ b['"])  # smtplib
-        | (?<!{_LETTER})(?:http|smtp|status|code|errno)[ :=]{{1,3}}\d{{1,3}}(?!{_LETTER})
+        | (?<!{LETTER})(?:http|smtp|status|code|errno)[ :=]{{1,3}}\d{{1,3}}(?!{LETTER})
         | \berror[ :=]{{1,3}}\d{{1,3}}\b  # before a letter of any script, it is a count
         | ^[\w.]+(?:error|exception)\b
         | (?<=\berror\ ')[45]\d\d(?=\ )  # httpx
         | (?<=:\ )[45]\d\d(?=,\ message=)  # aiohttp
       )
     | (?<![a-z0-9])[0-9a-f]{{8}}(?:-[0-9a-f]{{4}}){{3}}-[0-9a-f]{{12}}(?![a-z0-9])
-    | (?<!{_LETTER})(?<![.+-])
-      (?:{_LETTER}|[.+-]|{_MARK}|(?<=\b[do])'\b)++  # o'brien, but b' opens a quotation
-      @(?:(?:{_LETTER}|[.-]|{_MARK})+|[\w.-]+)
-    | (?<![\w.+-])[\w.+-]+(?<!{_LETTER})(?<![.+-])@[\w.-]+  # its name is in such a script too
-    | (?<![\w.+-])(?:(?!{_LETTER})\w){{1,4}}\d{{1,4}}  # a name; more is a phrase, or an account
-      @(?:(?:{_LETTER}|[.-])+|[\w.-]+)
     | (?<![a-z0-9])[a-z]*\d[a-z\d]*(?:[.,:\u066b\u066c]\d+)*  # of any script
     """,
     re.IGNORECASE | re.VERBOSE,
 )
 _QUOTED = re.compile(
     rf"""
-      (?:(?<!{_LETTER})(?<!['"`]) | (?<=[\w,=]\ N)(?=') | (?<=[=(]N)(?='))  # SQL Server's
+      (?:(?<!{LETTER})(?<!['"`]) | (?<=[\w,=]\ N)(?=') | (?<=[=(]N)(?='))  # SQL Server's
       (?:(['"`]).*?\1|\u201c.*?\u201d|\u2018.*?\u2019|\u201e.*?[\u201c\u201d])
-      (?!{_LETTER}|['"`])
+      (?!{LETTER}|['"`])
     | \u00ab.*?\u00bb | \u00bb\S.*?\u00ab | \u300c.*?\u300d
     """,
     re.VERBOSE,
@@ -106,7 +95,8 @@ def _escaped(text: str) -> str:
 
 
 def _without_ids(message: str) -> str:
-    return _VARIABLE.sub(lambda found: found["kept"] or "#", headline(message))
+    line = without_random_ids(without_addresses(headline(message)))
+    return _VARIABLE.sub(lambda found: found["kept"] or "#", line)
 
 
 def _without_values(line: str) -> str:
