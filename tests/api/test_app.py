@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
 import weakref
 from collections.abc import Awaitable
+from contextlib import closing
 from typing import Any
 
 import grpc
@@ -21,6 +23,8 @@ from cronoq_server.runtime import memory_watch
 from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.stores import StoreSettings, codec, open_store
 from cronoq_server.stores.base import Unavailable
+from cronoq_server.stores.sqlite import SqliteStore
+from cronoq_server.stores.sqlite.file import SqliteSettings
 from cronoq_server.testing.faults import Fault, FaultyStore
 from tests.api.conftest import Edge, reason_of, serving
 
@@ -87,6 +91,28 @@ async def test_second_refused_batch_ends_the_process() -> None:
             with pytest.raises(grpc.aio.AioRpcError):
                 await edge.submit()
     assert await running == 1
+
+
+@pytest.mark.parametrize("is_blocked", [False, True])
+async def test_a_stop_fails_if_it_cannot_save_a_removed_log(tmp_path, caplog, is_blocked) -> None:
+    """Another transaction blocks the checkpoint; a supervisor takes 0 for a clean stop."""
+    path, free = tmp_path / "queue.db", Address("127.0.0.1", 0)
+    store = SqliteStore(SqliteSettings(str(path), busy_timeout=0))
+    server = Server(Config(server=ServerConfig(grpc_addr=free, http_addr=free)), store=store)
+    leading: asyncio.Queue[object] = asyncio.Queue()
+    running = asyncio.create_task(server.run(leading.put_nowait))
+    await leading.get()
+    with closing(sqlite3.connect(path, isolation_level=None)) as other:
+        if is_blocked:
+            other.execute("BEGIN")
+            other.execute("SELECT * FROM sqlite_master").fetchall()
+        async with grpc.aio.insecure_channel(str(server.address)) as channel:
+            await Edge(server, channel).submit()
+        (tmp_path / "queue.db-wal").unlink()
+        server.stop()
+        assert await running == (1 if is_blocked else 0)
+    actions = [getattr(record, "action", None) for record in caplog.records]
+    assert ("store_log_lost" in actions) == is_blocked
 
 
 async def test_fenced_leader_stands_by() -> None:

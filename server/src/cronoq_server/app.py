@@ -354,7 +354,7 @@ class Server:
             announce: Called when calls are served, each time that it begins to lead.
 
         Returns:
-            The exit code: 0 after a graceful shutdown, 1 if the store refuses what it is given.
+            The exit code: 0 after a graceful shutdown, 1 if the store refuses or loses data.
 
         Raises:
             AddressInUse: Somebody else was faster to listen.
@@ -373,7 +373,6 @@ class Server:
             outcome = await self._replica.run()
             if self._defect is not None:
                 raise self._defect
-            return OK if outcome is Outcome.STOPPED else FAILED
         finally:
             self._replica.stop()
             for task in background:
@@ -387,6 +386,8 @@ class Server:
                 with contextlib.suppress(RuntimeError):  # the process may start no more threads
                     await asyncio.to_thread(self._tracing.close)
             log.info("stopped", extra={"action": "server_stopped"})
+        has_lost_commits = getattr(self._store, "has_lost_commits", False)  # only SQLite has it
+        return OK if outcome is Outcome.STOPPED and not has_lost_commits else FAILED
 
     @asynccontextmanager
     async def leading(self, driver: Driver) -> AsyncIterator[None]:

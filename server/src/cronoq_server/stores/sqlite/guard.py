@@ -21,6 +21,7 @@ from cronoq_server.stores.sqlite.file import (
     orphan_marker_of,
     warn_of_aliases,
 )
+from cronoq_server.stores.sqlite.thread import checkpoint
 
 
 class FileMoved(Unavailable):
@@ -82,6 +83,27 @@ class FileGuard:
         if self._open_database and self._open_index:
             self._open_database.relock(DATABASE_LOCK)
             self._open_index.relock(INDEX_LOCK)
+
+    def verify_before_leading(self, db: sqlite3.Connection) -> None:
+        """Like `verify`, but keeps the process from ending with a removed log unsaved."""
+        try:
+            self.verify()
+        except JournalLost as error:
+            if why := self.save_lost_log(db):
+                raise Unavailable(
+                    f"the log of {self.path} was removed, and cannot be saved yet ({why}): make "
+                    "room or end other readers, but do not stop this server: it has the only copy"
+                ) from error
+            raise
+
+    def save_lost_log(self, db: sqlite3.Connection) -> str:
+        """Checkpoints a log that was removed, if that is safe; returns why it failed, or "".
+
+        Raises:
+            FileMoved: The log may be the marker of an orphan, which a checkpoint would empty.
+        """
+        self._verify_database()
+        return checkpoint(db) if self.has_lost_log() and not self.has_foreign_journal() else ""
 
     def has_orphaned_log(self) -> bool:
         """Whether only the log is left: a move to another file system deletes after copying."""

@@ -142,7 +142,11 @@ class SqliteLeadership:
 
 
 class SqliteStore:
-    """A handle on a file."""
+    """A handle on a file.
+
+    Attributes:
+        has_lost_commits: Whether it was closed with a removed log that it could not save.
+    """
 
     def __init__(
         self,
@@ -158,6 +162,7 @@ class SqliteStore:
             clock: What leases are measured by; the machine's clocks by default.
             cache_bytes: Outputs kept in memory beside the file, in bytes.
         """
+        self.has_lost_commits = False
         self._settings = settings
         self._clock = clock or SystemLeaseClock()
         self._guard = FileGuard(settings)
@@ -208,7 +213,7 @@ class SqliteStore:
 
     def _acquire(self, db: sqlite3.Connection, holder: str, since: Instant) -> Leadership | None:
         settings, clock = self._settings, self._clock
-        self._verify_before_leading(db)
+        self._guard.verify_before_leading(db)
         seen = read_lease(db)
         if not self._observer.may_take(seen, clock.wall(), clock.mono()):
             try:
@@ -247,19 +252,6 @@ class SqliteStore:
         term.lineage, term.store_created = lineage, created
         term.renewed_at = term.truncated_at = term.statistics_checked_at = clock.mono()
         return term
-
-    def _verify_before_leading(self, db: sqlite3.Connection) -> None:
-        """Like `FileGuard.verify`, but keeps the process from ending with a removed log unsaved."""
-        guard = self._guard
-        try:
-            guard.verify()
-        except JournalLost as error:
-            if guard.has_lost_log() and not guard.has_foreign_journal() and (why := checkpoint(db)):
-                raise Unavailable(
-                    f"the log of {guard.path} was removed, and cannot be saved yet ({why}): make "
-                    "room or end other readers, but do not stop this server: it has the only copy"
-                ) from error
-            raise
 
     async def check(self, term: SqliteLeadership) -> None:
         """See `Leadership.check`."""
@@ -613,7 +605,23 @@ class SqliteStore:
         """See `Store.close`; a lease that was not released runs out, or dies with the process."""
         await self._loader.close()
         await self._reader.close()
-        await self._writer.close()
+        try:
+            if self._writer.is_connected:
+                with suppress(Unavailable):
+                    await self._writer.run(self._save_before_closing)
+        finally:
+            await self._writer.close()
+
+    def _save_before_closing(self, db: sqlite3.Connection) -> None:
+        if why := self._guard.save_lost_log(db):
+            self.has_lost_commits = True
+            log.error(
+                "the log of %s was removed and could not be saved (%s): recent commits may be "
+                "lost and the database damaged",
+                self._guard.path,
+                why,
+                extra={"action": "store_log_lost"},
+            )
 
 
 def _in_snapshot[Q, T](

@@ -59,6 +59,11 @@ class DbThread:
         self._db: sqlite3.Connection | None = None
         self._closed = False
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether the connection is open, so that work would not open one."""
+        return self._db is not None
+
     async def run(self, work: Work[T]) -> T:
         """Runs work on the thread.
 
