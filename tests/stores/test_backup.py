@@ -171,6 +171,15 @@ def test_a_name_that_a_restore_moves_aside_is_warned_of(folder, capsys, name):
     assert "a restore moves queue.db*" in capsys.readouterr().err
 
 
+def test_a_final_slash_is_warned_of(folder, capsys):
+    """The operator expects a directory."""
+    assert back_up(folder) == 0
+    assert "is no directory" not in capsys.readouterr().err
+    assert main(["backup", f"{folder}/new/", "--store", f"sqlite:{folder.parent}/queue.db"]) == 0
+    assert f"the backup is the file {folder}/new\n" in capsys.readouterr().err
+    assert (folder / "new").is_file()
+
+
 @pytest.mark.parametrize(
     "suffix", ["journal", "wal", "shm", "figures-wal", "logs", "orphaned", "servers"]
 )

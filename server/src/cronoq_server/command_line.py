@@ -7,6 +7,7 @@ every command accepts the flags of `serve`, so that one set of arguments fits al
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
@@ -81,7 +82,7 @@ def _flags_with_values(commands: Iterable[argparse.ArgumentParser]) -> set[str]:
 def _add_own_flags(name: str, command: argparse.ArgumentParser) -> None:
     add = command.add_argument
     if name == "backup":
-        add("path", type=Path, help="the file to write")
+        add("path", type=_file, help="the file to write")
     elif name == "copy-store":
         default = "default: the configured store"
         add("--from", dest="source", metavar="sqlite:PATH", help=f"the source; {default}")
@@ -99,6 +100,15 @@ def _add_own_flags(name: str, command: argparse.ArgumentParser) -> None:
         instead = command.add_mutually_exclusive_group().add_argument
         instead("--pin", action="store_true", help="keep an installed outbox to one store instead")
         instead("--remove", action="store_true", help="uninstall instead")
+
+
+def _file(text: str) -> Path:
+    """Warns of a final slash, which `Path` drops; a refusal would stop scripts that have one."""
+    path = Path(text)
+    if text.endswith(("/", "/.")) and not os.path.lexists(path):
+        warning = f"{text} is no directory, so the backup is the file {path}"
+        sys.stderr.write(f"cronoq-server: {warning}\n")
+    return path
 
 
 def _add_shared_flags(name: str, command: argparse.ArgumentParser) -> None:
