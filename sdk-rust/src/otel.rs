@@ -34,7 +34,7 @@ use crate::steps::spans::end_span;
 use crate::worker::handlers::{Interceptor, Next};
 
 const FIELDS_MAX: usize = 8;
-const FIELD_BYTES_MAX: usize = 1024;
+const FIELD_CHARS_MAX: usize = 1024;
 
 /// The trace context of the current span: the option `trace_context` of a client that makes no
 /// spans of its submissions.
@@ -52,7 +52,8 @@ fn carried(context: &Context) -> BTreeMap<String, String> {
 /// Leaves out baggage for which the server would refuse a submission.
 fn carried_within_limits(context: &Context) -> BTreeMap<String, String> {
     let fields = carried(context);
-    if fields.len() <= FIELDS_MAX && fields.values().all(|value| value.len() <= FIELD_BYTES_MAX) {
+    let fits = |value: &String| value.chars().count() <= FIELD_CHARS_MAX;
+    if fields.len() <= FIELDS_MAX && fields.values().all(fits) {
         return fields;
     }
     ::tracing::warn!("the baggage is too large for a task's trace context, and is left out");
