@@ -1153,6 +1153,22 @@ def test_a_redrive_drops_expires():
     assert statuses(result) == [TaskStatus.SUCCEEDED] * 2
 
 
+def test_one_redrive_runs_an_expired_task_that_was_cancelled_while_it_waited():
+    """It has no attempt that would show the redrive."""
+    client.pause_pool("celery")
+    try:
+        result = tasks.fetch.apply_async([1], expires=-1)
+        (task,) = tasks_of(result)
+        client.cancel(task)
+    finally:
+        client.resume_pool("celery")
+    assert not client.detail(task).redriven
+    client.retry(task)
+    assert statuses(result)[0] == TaskStatus.SUCCEEDED
+    assert statuses(result) == [TaskStatus.SUCCEEDED] * 2
+    assert client.detail(task).redriven
+
+
 @pytest.mark.parametrize(("outcome", "end"), [("snoozed", "SUCCESS"), ("worker_lost", "REVOKED")])
 def test_a_repeated_task_expires_unless_it_has_snoozed(outcome, end, monkeypatch):
     """Celery discards an expired message that is delivered again."""

@@ -1962,7 +1962,9 @@ type TaskDetail struct {
 	// an empty name and value says that some are missing, and a single zero byte that they had none.
 	// The digest of two zero bytes stands between two starters.
 	// Empty: they are unknown.
-	StarterMarks  []byte `protobuf:"bytes,10,opt,name=starter_marks,json=starterMarks,proto3" json:"starter_marks,omitempty"`
+	StarterMarks []byte `protobuf:"bytes,10,opt,name=starter_marks,json=starterMarks,proto3" json:"starter_marks,omitempty"`
+	// Whether it has been redriven. `attempts` does not show that of a task that ended while it waited.
+	Redriven      bool `protobuf:"varint,11,opt,name=redriven,proto3" json:"redriven,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2065,6 +2067,13 @@ func (x *TaskDetail) GetStarterMarks() []byte {
 		return x.StarterMarks
 	}
 	return nil
+}
+
+func (x *TaskDetail) GetRedriven() bool {
+	if x != nil {
+		return x.Redriven
+	}
+	return false
 }
 
 // Nothing: for calls that take or return nothing.
@@ -2976,7 +2985,7 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\x06Parent\x12&\n" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12'\n" +
 	"\x04cond\x18\x02 \x01(\x0e2\x13.cronoq.v1.EdgeCondR\x04cond\x12-\n" +
-	"\x06status\x18\x03 \x01(\x0e2\x15.cronoq.v1.TaskStatusR\x06status\"\xac\x03\n" +
+	"\x06status\x18\x03 \x01(\x0e2\x15.cronoq.v1.TaskStatusR\x06status\"\xce\x03\n" +
 	"\n" +
 	"TaskDetail\x12'\n" +
 	"\x04info\x18\x01 \x01(\v2\x13.cronoq.v1.TaskInfoR\x04info\x12'\n" +
@@ -2989,7 +2998,8 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\x05queue\x18\b \x01(\v2\x18.cronoq.v1.QueuePositionR\x05queue\x12\x1c\n" +
 	"\tsignature\x18\t \x01(\tR\tsignature\x12)\n" +
 	"\rstarter_marks\x18\n" +
-	" \x01(\fB\x04\xa0\x9f\x19\bR\fstarterMarks\"\a\n" +
+	" \x01(\fB\x04\xa0\x9f\x19\bR\fstarterMarks\x12 \n" +
+	"\bredriven\x18\v \x01(\bB\x04\xa0\x9f\x19\bR\bredriven\"\a\n" +
 	"\x05Empty\"\xf3\x05\n" +
 	"\fJournalEntry\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12(\n" +

@@ -217,6 +217,7 @@ class TaskDetail(msgspec.Struct, frozen=True, kw_only=True):
         queue: Its position, while it is ready.
         signature: Its error with numbers and ids masked; like failures share it.
         starter_marks: Checksums of its starters' tags, by which `cronoq erase` finds a subtask.
+        redriven: Whether it has been redriven. False on a server before protocol 8.
     """
 
     task: TaskInfo
@@ -229,6 +230,7 @@ class TaskDetail(msgspec.Struct, frozen=True, kw_only=True):
     queue: QueuePosition | None = None
     signature: str = ""
     starter_marks: bytes = b""
+    redriven: bool = False
 
 
 class StatusEvent(msgspec.Struct, frozen=True, kw_only=True):

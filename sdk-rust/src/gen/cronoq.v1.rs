@@ -794,6 +794,9 @@ pub struct TaskDetail {
     /// Empty: they are unknown.
     #[prost(bytes="bytes", tag="10")]
     pub starter_marks: ::prost::bytes::Bytes,
+    /// Whether it has been redriven. `attempts` does not show that of a task that ended while it waited.
+    #[prost(bool, tag="11")]
+    pub redriven: bool,
 }
 /// Nothing: for calls that take or return nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

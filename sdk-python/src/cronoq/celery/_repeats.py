@@ -87,9 +87,13 @@ def check_expiry(client: Client, attempt: Attempt, request: Any) -> bool:
     After a redrive, this also removes `expires` from the request, from which a retry would copy it.
     """
     fields = request.request_dict
-    if attempt.number > 1 and request.expires and fields["expires"] != REVOKED_EXPIRES:
-        records = while_leased(lambda: client.detail(attempt.task_id)).attempts
-        if any(record.was_last or record.outcome in _FINAL_OUTCOMES for record in records):
+    expires = request.expires if fields.get("expires") != REVOKED_EXPIRES else None
+    # A first attempt that is in time needs no lookup.
+    if expires and (attempt.number > 1 or datetime.now(expires.tzinfo) > expires):
+        detail = while_leased(lambda: client.detail(attempt.task_id))
+        records = detail.attempts
+        has_ended = any(record.was_last or record.outcome in _FINAL_OUTCOMES for record in records)
+        if detail.redriven or has_ended:  # An older server shows only the latter.
             fields["expires"] = None
             return False
         if any(record.outcome == "snoozed" for record in records):

@@ -678,6 +678,7 @@ def read_detail(message: task_pb2.TaskDetail) -> TaskDetail:
         ],
         children=tuple(message.children),
         starter_marks=message.starter_marks,
+        redriven=message.redriven,
         entries=[read_entry(entry) for entry in message.entries],
         entries_omitted=message.entries_omitted,
         queue=_read_position(message.queue) if message.HasField("queue") else None,

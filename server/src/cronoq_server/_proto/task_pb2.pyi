@@ -1215,6 +1215,7 @@ class TaskDetail(_message.Message):
     QUEUE_FIELD_NUMBER: _builtins.int
     SIGNATURE_FIELD_NUMBER: _builtins.int
     STARTER_MARKS_FIELD_NUMBER: _builtins.int
+    REDRIVEN_FIELD_NUMBER: _builtins.int
     entries_omitted: _builtins.int
     """How many of the oldest entries were left out."""
     signature: _builtins.str
@@ -1226,6 +1227,8 @@ class TaskDetail(_message.Message):
     The digest of two zero bytes stands between two starters.
     Empty: they are unknown.
     """
+    redriven: _builtins.bool
+    """Whether it has been redriven. `attempts` does not show that of a task that ended while it waited."""
     @_builtins.property
     def info(self) -> Global___TaskInfo:
         """Its current state."""
@@ -1269,10 +1272,11 @@ class TaskDetail(_message.Message):
         queue: Global___QueuePosition | None = ...,
         signature: _builtins.str = ...,
         starter_marks: _builtins.bytes = ...,
+        redriven: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["info", b"info", "queue", b"queue", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "children", b"children", "entries", b"entries", "entries_omitted", b"entries_omitted", "info", b"info", "parents", b"parents", "queue", b"queue", "signature", b"signature", "spec", b"spec", "starter_marks", b"starter_marks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "children", b"children", "entries", b"entries", "entries_omitted", b"entries_omitted", "info", b"info", "parents", b"parents", "queue", b"queue", "redriven", b"redriven", "signature", b"signature", "spec", b"spec", "starter_marks", b"starter_marks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -175,6 +175,7 @@ class TaskDetail(msgspec.Struct, frozen=True, gc=False):
     queue: QueuePosition | None = None
     evicted_bytes: int = 0
     is_stale: bool = False
+    is_redriven: bool = False
 
 
 class JournalView(msgspec.Struct, frozen=True, gc=False):

@@ -600,6 +600,8 @@ export interface TaskDetail {
    * Empty: they are unknown.
    */
   starterMarks: Uint8Array;
+  /** Whether it has been redriven. `attempts` does not show that of a task that ended while it waited. */
+  redriven: boolean;
 }
 
 /** Nothing: for calls that take or return nothing. */
@@ -3047,6 +3049,7 @@ function createBaseTaskDetail(): TaskDetail {
     queue: undefined,
     signature: "",
     starterMarks: new Uint8Array(0),
+    redriven: false,
   };
 }
 
@@ -3088,6 +3091,9 @@ export const TaskDetail: MessageFns<TaskDetail> = {
     }
     if (message.starterMarks.length !== 0) {
       writer.uint32(82).bytes(message.starterMarks);
+    }
+    if (message.redriven !== false) {
+      writer.uint32(88).bool(message.redriven);
     }
     return writer;
   },
@@ -3195,6 +3201,14 @@ export const TaskDetail: MessageFns<TaskDetail> = {
             message.starterMarks = reader.bytes();
             continue;
           }
+          case 11: {
+            if (tag !== 88) {
+              break;
+            }
+
+            message.redriven = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3224,6 +3238,7 @@ export const TaskDetail: MessageFns<TaskDetail> = {
       : undefined;
     message.signature = object.signature ?? "";
     message.starterMarks = object.starterMarks ?? new Uint8Array(0);
+    message.redriven = object.redriven ?? false;
     return message;
   },
 };

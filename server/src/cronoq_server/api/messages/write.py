@@ -192,6 +192,7 @@ def detail_response(detail: TaskDetail, bytes_max: int) -> task_pb2.TaskDetail:
     fill_info(response.info, detail.view)
     fill_spec(response.spec, detail.view.spec)
     response.starter_marks = detail.view.spec.starter_marks
+    response.redriven = detail.is_redriven
     for parent in detail.parents:
         entry = response.parents.add()
         fill_reference(entry.task, parent.target)

@@ -297,6 +297,7 @@ def task_detail(state: State, task: Task) -> TaskDetail:
         parent_views(state, task.spec),
         tuple(sorted(state.graph.child_ids.get(task.id, ()))),
         evicted_bytes=state.memory.evicted.get(task.id, 0),
+        is_redriven=bool(task.put_back),
     )
 
 
@@ -560,7 +561,13 @@ def stored_detail(stored: StoredTask) -> TaskDetail:
     """The same with its past attempts and its children; its parents are not looked up."""
     assert stored.change is not None
     parents = tuple(ParentView(e.target, e.condition, 0) for e in stored.spec.dependencies)
-    return TaskDetail(stored_view(stored), stored.change.history, parents, stored.change.children)
+    return TaskDetail(
+        stored_view(stored),
+        stored.change.history,
+        parents,
+        stored.change.children,
+        is_redriven=bool(stored.change.put_back),
+    )
 
 
 def stored_result(stored: StoredTask) -> Result:
