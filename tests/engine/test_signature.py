@@ -53,6 +53,18 @@ from cronoq_server.engine import signature
             "bad api_XMLHttpRequest in get_UserAccountById",
             "bad api_XMLHttpRequest in get_UserAccountById",
         ),
+        (
+            "step 'to_HTMLToPDFJob' in usp_SyncCRMToDWH",
+            "step 'to_HTMLToPDFJob' in usp_SyncCRMToDWH",
+        ),
+        ("com.acme.PaymentException@1b6d3586", "com.acme.PaymentException@#"),
+        ("HTTP 503@upstream", "HTTP 503@upstream"),
+        (
+            "send failed \u90ae\u7bb1\u65e0\u6548ann@example.com",
+            "send failed \u90ae\u7bb1\u65e0\u6548#",
+        ),
+        ("no 'mail to o'brien@example.org' here", "no '#' here"),
+        ("o'brien@example.org's box", "#'s box"),
         ("refused b'ann@example.org'", "refused b'#'"),
         ("VALUES (N'ann@example.org (Ann)', N'Paris')", "VALUES (N'#', N'#')"),
         ("file 'a.txt'\u09c7 is missing", "file '#'\u09c7 is missing"),

@@ -40,6 +40,7 @@ ENGINE_MAY_IMPORT = {
 CALENDAR_MAY_IMPORT = {
     "cron.py": {"datetime"},
     "cron_pattern.py": {"croniter", "datetime", "re"},
+    "masks.py": {"re"},
     "signature.py": {"re"},
     "repair.py": {"re"},
     "zones.py": {"datetime", "importlib", "zoneinfo"},

@@ -30,7 +30,11 @@ _ADDRESS = re.compile(
 )
 _SPACED_END = re.compile(rf"(.*[{_UNSPACED}])([^{_UNSPACED}]+)")
 _STRING_PREFIX = re.compile(r"(?:b|br|rb|[ruEN])'")
+_OPEN, _CLOSING = re.compile(r"(?<!\w)'(?!\s)[^']*$|'$"), re.compile(rf"'(?!{LETTER})")
 _BEFORE_ADDRESS = re.compile(r"(?:\b[a-z]+ |[<=])$")
+_CLASS = re.compile(r"[A-Za-z0-9_.]+(?:Error|Exception)")
+"""As in Java's `PaymentException@1b6d3586`."""
+_BEFORE_STATUS = re.compile(r"\b(?:http|smtp|status|code|errno|error)[ :=]{1,3}$", re.IGNORECASE)
 _NAME_MAX = 4
 """Characters of a Chinese, Japanese or Korean name; more are a phrase."""
 
@@ -49,9 +53,12 @@ def _masked_address(found: re.Match[str]) -> str:
         return found[0]
     line, start = found.string, found.start()
     name, before, after = line[start : found.start("domain")], line[:start], line[found.end() :]
+    is_status = name.isdecimal() and len(name) <= 3 and _BEFORE_STATUS.search(before)
+    if is_status or _CLASS.fullmatch(name):
+        return found[0]
     # In `b'ann@example.org'` the apostrophe opens a quotation, unlike in `o'brien@example.org`.
-    is_closed = after.startswith("'") or (_STRING_PREFIX.match(name) and "'" in after)
-    if "'" in name and is_closed and not before.endswith("'"):
+    is_closed = _CLOSING.match(after) and not _OPEN.search(before)
+    if "'" in name and (is_closed or (_STRING_PREFIX.match(name) and "'" in after)):
         return name[: name.index("'") + 1] + "#"
     parts = _SPACED_END.fullmatch(name)
     if parts is None or _is_one_name(parts[1], parts[2], before):
@@ -68,8 +75,10 @@ def _is_one_name(head: str, tail: str, before: str) -> bool:
         return True
     if len(head) > _NAME_MAX:
         return False
-    is_suffix = len(tail) <= 4 if tail.isdecimal() else len(tail) == 1 and len(head) < _NAME_MAX
-    return is_suffix or _BEFORE_ADDRESS.search(before) is not None
+    if tail.isdecimal() and len(tail) <= 4:
+        return True
+    # Many Chinese phrases have four characters.
+    return len(head) < _NAME_MAX and (len(tail) == 1 or bool(_BEFORE_ADDRESS.search(before)))
 
 
 def without_random_ids(line: str) -> str:
@@ -78,7 +87,11 @@ def without_random_ids(line: str) -> str:
 
 
 def _masked_id(found: re.Match[str]) -> str:
-    """Read as camel case, random letters give short words, some of them without a vowel."""
+    """Read as camel case, random letters give short words, of one letter or without a vowel.
+
+    Abbreviations as in `SyncCRMToDWH` lack vowels too, but have more than one letter.
+    """
     words = _CAMEL_WORD.findall(found[0])
     odd = sum(len(word) == 1 or _VOWELS.isdisjoint(word) for word in words)
-    return "#" if odd >= 2 and len(found[0]) <= 4 * len(words) else found[0]
+    is_random = odd >= 2 and min(map(len, words)) == 1 and len(found[0]) <= 4 * len(words)
+    return "#" if is_random else found[0]
