@@ -213,6 +213,14 @@ async def test_the_loss_of_both_journals_to_another_program_is_reported(path: Pa
             await store.commit(term, batch(1, inserted(1)))
 
 
+async def test_the_loss_of_both_journals_is_reported_by_a_stop_too(path: Path) -> None:
+    """It may come before the leader's next check."""
+    async with store_at(path) as store:
+        await lead(store)
+        replace_journals(path, "-wal", "-shm")
+    assert store.has_lost_commits
+
+
 def replace_journals(path: Path, *suffixes: str) -> None:
     """Puts empty files in their place."""
     for suffix in suffixes:

@@ -613,12 +613,16 @@ class SqliteStore:
             await self._writer.close()
 
     def _save_before_closing(self, db: sqlite3.Connection) -> None:
-        if why := self._guard.save_lost_log(db):
+        guard = self._guard
+        why = guard.save_lost_log(db)
+        if guard.has_lost_log() and guard.has_foreign_journal():
+            why = "another program has begun a new log"
+        if why:
             self.has_lost_commits = True
             log.error(
                 "the log of %s was removed and could not be saved (%s): recent commits may be "
                 "lost and the database damaged",
-                self._guard.path,
+                guard.path,
                 why,
                 extra={"action": "store_log_lost"},
             )
