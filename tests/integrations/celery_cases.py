@@ -48,6 +48,7 @@ from cronoq import (
     TaskFilter,
     TaskSpec,
     TaskStatus,
+    TaskUnknownError,
     Worker,
 )
 from cronoq.blocking import Client
@@ -65,7 +66,13 @@ from cronoq.celery._notices import ignored_settings, repeat_notice
 from cronoq.celery._outages import on_behalf_of
 from cronoq.celery._prefetch import check_prefetch_allowed, prefetch_of
 from cronoq.celery._preparing import prepare
-from cronoq.celery._repeats import cut_off_attempt, is_at_most_once, state_reached, stored_state
+from cronoq.celery._repeats import (
+    check_expiry,
+    cut_off_attempt,
+    is_at_most_once,
+    state_reached,
+    stored_state,
+)
 from cronoq.celery._runner import Runner
 from cronoq.celery._schedules import Beat
 from cronoq.client import Client as AsyncClient
@@ -1167,6 +1174,17 @@ def test_one_redrive_runs_an_expired_task_that_was_cancelled_while_it_waited():
     assert statuses(result)[0] == TaskStatus.SUCCEEDED
     assert statuses(result) == [TaskStatus.SUCCEEDED] * 2
     assert client.detail(task).redriven
+
+
+def test_a_task_that_its_worker_may_not_read_expires():
+    def refuse(_):
+        raise TaskUnknownError("there is no such task")
+
+    request = SimpleNamespace(
+        request_dict={}, expires=datetime(2020, 1, 1, tzinfo=UTC), maybe_expire=lambda: True
+    )
+    attempt = SimpleNamespace(task_id=1, number=1)
+    assert check_expiry(SimpleNamespace(detail=refuse), attempt, request)
 
 
 @pytest.mark.parametrize(("outcome", "end"), [("snoozed", "SUCCESS"), ("worker_lost", "REVOKED")])

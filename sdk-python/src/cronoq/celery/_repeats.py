@@ -14,7 +14,7 @@ from typing import Any
 from celery import states
 from celery.backends.base import DisabledBackend
 
-from cronoq import Attempt, TaskFilter, TaskStatus
+from cronoq import Attempt, PermissionDeniedError, TaskFilter, TaskStatus, TaskUnknownError
 from cronoq.blocking import Client
 from cronoq.views import AttemptRecord
 
@@ -90,7 +90,12 @@ def check_expiry(client: Client, attempt: Attempt, request: Any) -> bool:
     expires = request.expires if fields.get("expires") != REVOKED_EXPIRES else None
     # A first attempt that is in time needs no lookup.
     if expires and (attempt.number > 1 or datetime.now(expires.tzinfo) > expires):
-        detail = while_leased(lambda: client.detail(attempt.task_id))
+        try:
+            detail = while_leased(lambda: client.detail(attempt.task_id))
+        except TaskUnknownError, PermissionDeniedError:  # The credential does not reach the task.
+            if attempt.number > 1:
+                raise
+            return bool(request.maybe_expire())
         records = detail.attempts
         has_ended = any(record.was_last or record.outcome in _FINAL_OUTCOMES for record in records)
         if detail.redriven or has_ended:  # An older server shows only the latter.
