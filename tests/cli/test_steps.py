@@ -5,7 +5,7 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from cronoq import Client, errors
+from cronoq import Client, TaskStatus, errors
 from cronoq.cli import app as cli
 from tests.api.conftest import serving
 from tests.api.orders import shop_of
@@ -97,6 +97,19 @@ async def test_a_redrive_that_will_fail_again_says_so(me):
     await me.type("submit", "stubborn", "--key", "k", "--wait")
     await me.type("redrive", "key:k")
     assert "same recorded failure" in me.errors
+
+
+async def test_a_signature_that_only_subtasks_have_is_not_blamed(me, shop):
+    """It is exact, so a hint about its spelling would mislead."""
+    trip = await shop.failed_trip()
+    (failed,) = [
+        task async for task in shop.client.list(starter=trip) if task.status == TaskStatus.FAILED
+    ]
+    signature = (await shop.client.detail(failed.id)).signature
+    assert "1 subtask skipped" in await me.type("redrive", "--signature", signature, "-y")
+    assert "no task matches" not in me.errors
+    await me.type("redrive", "--signature", "other", "-y")
+    assert "no task matches" in me.errors
 
 
 async def test_a_bulk_redrive_says_what_it_leaves(me, shop):

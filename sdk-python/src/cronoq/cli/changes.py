@@ -440,7 +440,7 @@ def _change_all(
                 pages(client, chosen), output, word, dry_run=dry_run, most=most
             )
         )
-        if chosen.signature and not counts["matched"]:
+        if chosen.signature and not (counts["matched"] or counts["skipped_subtasks"]):
             output.warn(
                 "no task matches; a signature must be exactly as `cronoq failures` prints it"
             )
