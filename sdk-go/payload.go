@@ -395,6 +395,9 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 		if err == nil {
 			err = refuseOrWarn(checkTextsKept(payload, contentType, into), reflect.TypeOf(into).Elem(), isStrict)
 		}
+		if err == nil {
+			err = checkEnums(into, false, isStrict)
+		}
 		return decoded(err, into, jsonType)
 	case msgpackType:
 		if len(payload) == 1 && payload[0] == msgpcode.Nil {
@@ -420,6 +423,9 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 		}
 		if err == nil && isBase64(bytesForm) && texts == nil {
 			err = refuseOrWarn(checkTextBytes(contentType, into), reflect.TypeOf(into).Elem(), isStrict)
+		}
+		if err == nil {
+			err = checkEnums(into, true, isStrict)
 		}
 		return decoded(err, into, msgpackType)
 	}

@@ -24,6 +24,9 @@ import (
 //	type Speed string
 //
 //	func (Speed) Enum() []any { return []any{"standard", "express"} }
+//
+// A Strict codec refuses to read another string or number, unless the type decodes itself. Any other codec
+// logs it once. A field's zero value passes, since the field may be missing.
 type Enumerator interface {
 	Enum() []any
 }

@@ -149,6 +149,19 @@ func forward() {
 	}
 }
 
+// refuseUnknown checks that a generated enum takes only its values.
+func refuseUnknown() {
+	for _, codec := range []cronoq.Codec{cronoq.JSONCodec{}, cronoq.MsgpackCodec{}} {
+		for status, isKnown := range map[string]bool{"paid": true, "lost": false} {
+			payload, contentType, err := codec.Encode(map[string]string{"status": status})
+			must(0, err)
+			if err := codec.Decode(payload, contentType, new(python.Receipt)); (err == nil) != isKnown {
+				log.Fatalf("%T read the status %s: %v", codec, status, err)
+			}
+		}
+	}
+}
+
 func main() {
 	endpoint := os.Getenv("CRONOQ_ENDPOINT")
 	switch os.Args[1] {
@@ -162,5 +175,6 @@ func main() {
 	client := must(cronoq.NewClient(cronoq.ClientOptions{Endpoint: endpoint}))
 	defer client.Close()
 	forward()
+	refuseUnknown()
 	call(client, os.Args[2])
 }

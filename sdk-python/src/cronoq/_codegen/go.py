@@ -207,6 +207,8 @@ class GoWriter(Writer):
                 f"func ({name}) Enum() []any {{\n\treturn []any{{",
                 *(f"\t\t{row[0]}," for row in rows),
                 "\t}\n}",
+                "\n// CronoqClosedEnum makes the codecs refuse any other value.",
+                f"func ({name}) CronoqClosedEnum() {{\n}}",  # gofmt would break a long line.
             ]
         )
 
