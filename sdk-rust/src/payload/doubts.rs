@@ -36,8 +36,9 @@ impl Doubt {
                  so another variant or a default is chosen; use a Vec<u8> with serde_bytes"
             }
             Self::ChangedNumber => {
-                "an untyped JSON value turns NaN and infinity into null, and an integer beyond 64 bits \
-                 into a float; declare the field as f64, i128 or u128, or send a string"
+                "an untyped JSON value turns NaN and infinity into null, and it or an enum of numbers \
+                 turns an integer beyond 64 bits into a float; declare the field as f64, i128 or u128, \
+                 or send a string"
             }
             Self::UnseenNumber => {
                 "it has NaN, infinity or an integer beyond 64 bits, and it could not be told whether \

@@ -78,8 +78,9 @@ fn has_unfit_number(reading: &Reading<'_>) -> bool {
     reading.parse().is_some_and(|whole| !find_places(&whole, reading.marks, &is_unfit).is_empty())
 }
 
-/// A rounded integer is lost unless its field is a float or ignored. NaN is lost in a JSON `Value`,
-/// which takes other types, unlike a float, and refuses binary, unlike an `rmpv::Value`.
+/// A rounded integer is lost unless its field is a float or ignored. An enum is no float if an earlier
+/// variant takes a small integer. NaN is lost in a JSON `Value`, which takes other types, unlike a
+/// float, and refuses binary, unlike an `rmpv::Value`.
 fn loses_number(
     trials: &mut Trials<'_, '_>,
     place: &Place<'_>,
@@ -93,7 +94,10 @@ fn loses_number(
     let is_untyped = takes(true.into()) || takes(Value::Map(Vec::new()));
     Some(match (place.value.as_f64().is_some_and(f64::is_finite), is_untyped) {
         (true, true) => !takes(opaque_probe()),
-        (true, false) => !takes(f64::NAN.into()),
+        (true, false) => {
+            !takes(f64::NAN.into())
+                || trials.answer(&excerpt, &1.into()).detours().is_some_and(|it| it < usual)
+        }
         (false, _) => is_untyped && !takes(place.binary_probe()),
     })
 }

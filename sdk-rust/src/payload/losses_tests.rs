@@ -169,6 +169,44 @@ fn a_wide_integer_in_any_buffered_untyped_value_is_a_loss() {
     assert_eq!([refusals::<f64>(), refusals::<IgnoredAny>()], [[false; 3]; 2]);
 }
 
+/// What is generated for Python's `int | float`.
+#[derive(Debug, PartialEq, Deserialize)]
+#[serde(untagged)]
+enum Amount {
+    Integer(i64),
+    Unsigned(u64),
+    Number(f64),
+}
+
+#[test]
+fn a_wide_integer_in_an_enum_of_numbers_is_a_loss() {
+    let refusals = |number: &str| {
+        let payload = format!(r#"{{"data":{number}}}"#);
+        let many = format!(r#"{{"data":[{}{number}]}}"#, "1,0.5,".repeat(20_000));
+        let sent = (payload.as_bytes(), JSON_TYPE);
+        [
+            is_refused::<Amount>((number.as_bytes(), JSON_TYPE)),
+            is_refused::<File<Option<Amount>>>(sent),
+            is_refused::<Buffered<File<Amount>>>(sent),
+            is_refused::<Either<File<bool>, File<Amount>>>(sent),
+            is_refused::<File<Vec<Amount>>>((many.as_bytes(), JSON_TYPE)),
+        ]
+    };
+    for number in ["18446744073709551617", "-9223372036854775809", &"9".repeat(50)] {
+        assert_eq!(refusals(number), [true; 5], "{number}");
+    }
+    // The last is how Go and JavaScript write 1e20.
+    for number in ["18446744073709551615", "1.8446744073709552e19", "1e30", "100000000000000000000"]
+    {
+        assert_eq!(refusals(number), [false; 5], "{number}");
+    }
+    for number in [1e30, f64::NAN] {
+        assert!(!is_refused::<File<Amount>>((&packed(number), MSGPACK_TYPE)));
+    }
+    assert!(!is_refused::<File<Either<String, f64>>>((WIDE, JSON_TYPE)));
+    assert!(!is_refused::<(f64, Amount)>((b"[18446744073709551617,0.5]", JSON_TYPE)));
+}
+
 #[test]
 fn a_callback_of_the_caller_does_not_lose_a_number_unnoticed() {
     let calls = |codec: &dyn Codec, payload: &[u8], media| {
