@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"reflect"
+	"slices"
 	"sync"
 )
 
@@ -17,22 +18,53 @@ type closedEnum interface {
 	CronoqClosedEnum()
 }
 
-var holdsEnum = holdsPart(func(of reflect.Type) bool { return isScalar(of.Kind()) && implements[Enumerator](of) })
+var holdsEnumByType sync.Map
+
+// holdsEnum reports whether a type has an enum among its parts or map keys, in either format.
+func holdsEnum(of reflect.Type) bool {
+	found, isCached := holdsEnumByType.Load(of)
+	if !isCached {
+		found = findEnum(of, map[reflect.Type]bool{})
+		holdsEnumByType.Store(of, found)
+	}
+	return found.(bool)
+}
+
+func findEnum(of reflect.Type, seen map[reflect.Type]bool) bool {
+	if seen[of] {
+		return false
+	}
+	seen[of] = true
+	switch of.Kind() {
+	case reflect.Map:
+		return findEnum(of.Key(), seen) || findEnum(of.Elem(), seen)
+	case reflect.Pointer, reflect.Slice, reflect.Array:
+		return findEnum(of.Elem(), seen)
+	case reflect.Struct:
+		info := infoOf(of)
+		fields := slices.Concat(info.jsonFields, info.msgpackFields)
+		return slices.ContainsFunc(fields, func(field jsonField) bool { return findEnum(field.of, seen) })
+	}
+	return isScalar(of.Kind()) && implements[Enumerator](of)
+}
 
 var enumValuesByType sync.Map
 
 // enumValues returns the values that a scalar Enumerator declares, as its own type; none if it cannot read them.
-func enumValues(of reflect.Type) map[any]bool {
+func enumValues(of reflect.Type) (values map[any]bool) {
 	if cached, isCached := enumValuesByType.Load(of); isCached {
 		return cached.(map[any]bool)
 	}
+	defer func() {
+		_ = recover() // An Enum method for another library may not expect the zero value.
+		enumValuesByType.Store(of, values)
+	}()
 	values, list := map[any]bool{}, reflect.New(reflect.SliceOf(of))
 	if text, err := json.Marshal(enumSchema(of).Enum); err == nil && json.Unmarshal(text, list.Interface()) == nil {
 		for _, value := range list.Elem().Seq2() {
 			values[value.Interface()] = true
 		}
 	}
-	enumValuesByType.Store(of, values)
 	return values
 }
 
@@ -53,7 +85,11 @@ type enumCheck struct {
 
 // in passes a zero where the payload may have had no value. Types that decode themselves are their own judges.
 func (c enumCheck) in(value reflect.Value, mayBeAbsent bool) error {
-	if !value.IsValid() || !holdsEnum(value.Type()) || c.seen.repeats(value) {
+	if !value.IsValid() || !holdsEnum(value.Type()) {
+		return nil
+	}
+	isLeaf := value.Kind() == reflect.Pointer && isScalar(value.Type().Elem().Kind()) // It is in no cycle.
+	if !isLeaf && c.seen.repeats(value) {
 		return nil
 	}
 	switch info, kind := infoOf(value.Type()), value.Kind(); {

@@ -116,3 +116,25 @@ func TestTheCheckOfEnumsEndsInATargetWithACycle(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+func TestTheOnlyEnumMayBeAMapKeyOrAFieldOfOneFormat(t *testing.T) {
+	var door struct {
+		Finish finish `json:"finish" msgpack:"-"`
+	}
+	for _, into := range []any{new(map[finish]string), &door} {
+		if sendAs(t, JSONCodec{}, map[string]string{"finish": "satin"}, into) == nil {
+			t.Errorf("%T took an unknown value", into)
+		}
+	}
+}
+
+type unfinished string
+
+func (unfinished) Enum() []any { panic("not implemented") }
+
+func TestAnEnumMethodThatPanicsChecksNothing(t *testing.T) {
+	var read unfinished
+	if err := sendAs(t, JSONCodec{}, "a", &read); err != nil || read != "a" {
+		t.Errorf("read %q, %v", read, err)
+	}
+}
