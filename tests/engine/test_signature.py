@@ -58,6 +58,7 @@ from cronoq_server.engine import signature
             "step 'to_HTMLToPDFJob' in usp_SyncCRMToDWH",
         ),
         ("com.acme.PaymentException@1b6d3586", "com.acme.PaymentException@#"),
+        ("bad sendError@example.com", "bad #"),
         ("HTTP 503@upstream", "HTTP 503@upstream"),
         (
             "send failed \u90ae\u7bb1\u65e0\u6548ann@example.com",

@@ -54,7 +54,7 @@ def _masked_address(found: re.Match[str]) -> str:
     line, start = found.string, found.start()
     name, before, after = line[start : found.start("domain")], line[:start], line[found.end() :]
     is_status = name.isdecimal() and len(name) <= 3 and _BEFORE_STATUS.search(before)
-    if is_status or _CLASS.fullmatch(name):
+    if is_status or (_CLASS.fullmatch(name) and not before):
         return found[0]
     # In `b'ann@example.org'` the apostrophe opens a quotation, unlike in `o'brien@example.org`.
     is_closed = _CLOSING.match(after) and not _OPEN.search(before)
