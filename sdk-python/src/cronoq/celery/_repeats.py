@@ -14,8 +14,9 @@ from typing import Any
 from celery import states
 from celery.backends.base import DisabledBackend
 
-from cronoq import Attempt, PermissionDeniedError, TaskFilter, TaskStatus, TaskUnknownError
+from cronoq import Attempt, TaskFilter, TaskStatus
 from cronoq.blocking import Client
+from cronoq.errors import PermissionDeniedError, TaskUnknownError
 from cronoq.views import AttemptRecord
 
 from ._messages import ID_TAG, REVOKED_EXPIRES
