@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
+from itertools import groupby
 from statistics import fmean
 
 import msgspec
@@ -112,6 +113,12 @@ def growth(samples: Sequence[Sample]) -> Growth:
         files_before=max(sample.files for sample in warm[:half]),
         files_after=max(sample.files for sample in warm[half:]),
     )
+
+
+def by_minute(samples: Sequence[Sample]) -> list[tuple[float, float]]:
+    """The least and the most memory of each minute."""
+    minutes = ([s.mib for s in group] for _, group in groupby(samples, lambda s: s.at_s // 60))
+    return [(min(mibs), max(mibs)) for mibs in minutes]
 
 
 def began_within(tasks: Sequence[Took], since_s: float, until_s: float) -> Sequence[Took]:

@@ -34,6 +34,7 @@ from tests.campaigns._soak_measure import (
     Growth,
     Sample,
     Took,
+    by_minute,
     growth,
     look,
     recovered_s,
@@ -403,6 +404,9 @@ def main(arguments: Sequence[str]) -> int:
     problems = [] if options.short else problems_of(growths, recoveries)
     for line in (*recoveries, *growths.items(), *problems):
         print(line)
+    for name, seen in growths.items():
+        if not seen.is_flat:  # A leak rises steadily; an allocator's peak is a step.
+            print(f"{name}, least and most MiB by minute:", *by_minute(run.samples[name]))
     summary.failures = len(problems)
     summary.faults.update(each.fault for each in run.injected)
     minutes = round(options.minutes)
