@@ -60,6 +60,12 @@ from cronoq_server.engine import signature
         ("com.acme.PaymentException@1b6d3586", "com.acme.PaymentException@#"),
         ("bad sendError@example.com", "bad #"),
         ("HTTP 503@upstream", "HTTP 503@upstream"),
+        ("HTTP 503@api.example.com now", "HTTP 503@# now"),
+        ("errno 111@db.internal", "errno 111@#"),
+        ("error 502@api.example.com", "error 502@#"),
+        ("error 12@parser.", "error 12@parser."),
+        ("error 123@qq.com", "error #"),
+        ("Error: 12@example.com.", "Error: #"),
         (
             "send failed \u90ae\u7bb1\u65e0\u6548ann@example.com",
             "send failed \u90ae\u7bb1\u65e0\u6548#",
