@@ -96,6 +96,7 @@ KINDS = [
     kind("names", NAMES, VALUES),
     kind("recursive", RECURSIVE, RECURSIVE),
     kind("limited", {"properties": {"limit": {"type": ["integer", "null"]}, "raw": {}}}),
+    kind("ranked", record(rank={"enum": [-1, 0, 2**40]})),
     kind("parcel", PARCEL, {"anyOf": [BYTES, {"type": "integer"}]}),
     kind("delete", NULL, NULL),
     kind("delete", record("Option", other=STRING), pool='staging "2"'),

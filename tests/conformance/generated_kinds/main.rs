@@ -170,6 +170,13 @@ async fn main() -> anyhow::Result<()> {
         let read: awkward_kinds::Limited = serde_json::from_str(text)?;
         assert_eq!(serde_json::to_string(&read)?, text);
     }
+    let ranked = |rank: i64| format!(r#"{{"rank":{rank}}}"#);
+    let read = |rank| serde_json::from_str::<awkward_kinds::Ranked>(&ranked(rank));
+    for rank in [-1, 0, 1 << 40] {
+        assert_eq!(serde_json::to_string(&read(rank)?)?, ranked(rank));
+    }
+    assert_eq!(read(-1)?.rank, awkward_kinds::RankedRank::Minus1);
+    assert!(read(1).is_err());
     // Base64 in a union is sent on as bytes.
     let parcel = |pin| format!(r#"{{"to":[{{"op":"locker","pin":{pin}}}]}}"#);
     let read = |pin| serde_json::from_str::<awkward_kinds::Parcel>(&parcel(pin));

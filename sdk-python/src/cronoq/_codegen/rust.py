@@ -196,8 +196,6 @@ class RustWriter(Writer):
                 return f"Option<{self._type(of.item)}>"
             case TupleOf():
                 return f"({', '.join(map(self._type, of.items))}{',' * (len(of.items) == 1)})"
-            case Enumeration(is_text=False):
-                return "i64"
             case _:
                 assert isinstance(of, Enumeration | Record | Union)
                 return self._declared(of)
@@ -205,6 +203,8 @@ class RustWriter(Writer):
     def _declaration(self, name: str, of: Enumeration | Record | Union) -> str:
         if isinstance(of, Record):
             return _item(of.description, self._struct(name, of))
+        if isinstance(of, Enumeration) and not of.is_text:
+            return _integer_enum(name, of)
         body = []
         if isinstance(of, Enumeration):
             head = [_DERIVE_COPY]
@@ -301,6 +301,39 @@ def _held_by_value(of: Type) -> list[Type]:
 
 def _value_names(values: list[str]) -> dict[str, str]:
     return distinct_names(values, lambda label: pascal(label, "value"), {"Self"})
+
+
+def _integer_enum(name: str, of: Enumeration) -> str:
+    """An enum that is read and written as its discriminant; serde's derives would use names."""
+    variants = {value: f"{'Minus' if value < 0 else 'Value'}{abs(value)}" for value in of.values}
+    enum = [
+        _DERIVE_COPY,
+        '#[serde(into = "i64", try_from = "i64")]',
+        "#[repr(i64)]",
+        f"pub enum {name} {{",
+        *(f"    {variant} = {value}," for value, variant in variants.items()),
+        "}",
+    ]
+    write = [
+        f"impl std::convert::From<{name}> for i64 {{",
+        f"    fn from(value: {name}) -> Self {{",
+        "        value as Self",
+        "    }",
+        "}",
+    ]
+    read = [
+        f"impl std::convert::TryFrom<i64> for {name} {{",
+        "    type Error = String;",
+        "",
+        "    fn try_from(value: i64) -> Result<Self, String> {",
+        "        match value {",
+        *(f"            {value} => Ok(Self::{variant})," for value, variant in variants.items()),
+        '            _ => Err(format!("unknown enum value {value}")),',
+        "        }",
+        "    }",
+        "}",
+    ]
+    return "\n\n".join([_item(of.description, enum), _item("", write), _item("", read)])
 
 
 def _variants(union: Union) -> dict[Type, str]:
