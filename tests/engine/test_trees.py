@@ -480,6 +480,28 @@ def test_handler_that_outlives_its_worker_keeps_sequence_and_permits(option, fai
     assert world.running() == [world.task]
 
 
+def test_value_that_only_an_aborted_handler_holds_counts_for_its_resource_after_a_failover():
+    """EN-241: the store lacks the value's name, which may have been erased."""
+    per_host = (ResourceSettings("host", permits=2, per_value=True),)
+    world = Trees(PoolSettings("default"), resources=per_host)
+
+    def listed(scope=None):
+        views = world.ask(events.ListResources(world.call(), scope))
+        return {one.name: (one.held, one.values, one.unnamed) for one in views}
+
+    world.cancel(world.add(spec(resources=(("host:a", 2),))))
+    for _ in range(2):
+        world.fail_over()
+        assert listed() == {"host": (2, 1, 1)}
+    assert listed(frozenset({"default"})) == {}
+    waiting = world.add(spec(resources=(("host:a", 1),)))
+    assert listed() == {"host": (2, 1, 0), "host:a": (2, 0, 0)}
+    world.cancel(waiting)
+    world.fail_over()
+    world.advance(2 * TTL)
+    assert listed() == {"host": (0, 0, 0)}
+
+
 @pytest.mark.parametrize("is_named", [False, True])
 @pytest.mark.parametrize("option", [{"sequence": "s"}, {"resources": (("db", 1),)}])
 def test_aborted_handler_that_a_resume_cannot_adopt_keeps_sequence_and_permits(option, is_named):

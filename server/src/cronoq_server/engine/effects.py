@@ -279,6 +279,7 @@ class ResourceView(msgspec.Struct, frozen=True, gc=False):
         overridden: Whether it was resized at run time.
         per_value: Whether each value has a counter of its own.
         values: How many of its values are in use.
+        unnamed: How many of those cannot be listed, since the store has only their digests.
     """
 
     name: str
@@ -292,6 +293,7 @@ class ResourceView(msgspec.Struct, frozen=True, gc=False):
     overridden: bool
     per_value: bool
     values: int = 0
+    unnamed: int = 0
 
 
 class Wanted(IntEnum):

@@ -620,6 +620,7 @@ class StoredBranch(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=1
         is_deleted: Whether the task was deleted, so that nothing its handlers report is stored.
         is_cancelled_offline: Whether `cronoq-server cancel` ended the task; a leader may drop this.
         is_left_to_force: Whether that command selected the task with `--force`, and left it.
+        templates: For each of `permits`, the resource of which it is a value; None = it is none.
     """
 
     id: int
@@ -640,6 +641,7 @@ class StoredBranch(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=1
     is_deleted: bool = False
     is_cancelled_offline: bool = False
     is_left_to_force: bool = False
+    templates: tuple[str | None, ...] = ()
 
 
 class StoredFence(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=2):

@@ -117,7 +117,8 @@ def prefetched_beyond(state: State, names: Container[str]) -> list[Task]:
 def resource_view(state: State, name: str) -> ResourceView:
     """The present figures of a resource or of one of its values."""
     resources = state.capacity.resources
-    accounts = () if resources.find(name) else resources.all()  # only a sum needs the others
+    # Only a sum needs the others.
+    accounts = () if resources.find(name) else (*resources.all(), *resources.unnamed_values())
     return _view(state, name, _paused_waiters(state), _repeated_waiters(state, accounts), accounts)
 
 
@@ -398,6 +399,8 @@ def resource_views(state: State, scope: Scope, text: str, limit: int) -> tuple[R
     )
     shown = (*names, *(one.name for one in busiest))
     repeated = _repeated_waiters(state, accounts)
+    if scope is None:
+        accounts += resources.unnamed_values()
     return tuple(_view(state, name, paused, repeated, accounts) for name in shown)
 
 
@@ -457,6 +460,7 @@ def _view(
         overridden=name in state.capacity.overrides or rules.name in state.capacity.overrides,
         per_value=rules.per_value,
         values=0 if account else len(accounts),
+        unnamed=sum(not each.name for each in accounts),
     )
 
 

@@ -236,6 +236,12 @@ class Resources:
         """Returns every account, configured ones first, then those made by first use."""
         return list(self._accounts.values())
 
+    def unnamed_values(self) -> list[Resource]:
+        """Returns the values of semaphores that are known only from stored branches."""
+        # A resource may have become a bucket since the branch was stored.
+        semaphores = {name for name, rules in self._rules.items() if rules.permits is not None}
+        return [one for one in self._unnamed.values() if one.template in semaphores]
+
     def needs(self, amounts: Iterable[tuple[str, int]]) -> Needs:
         """Resolves names and amounts to accounts to take from, sorted by name.
 
@@ -260,14 +266,18 @@ class Resources:
         return tuple(found)
 
     def occupy_stored(
-        self, permits: Iterable[tuple[bytes, int]], known: Mapping[bytes, Resource]
+        self,
+        permits: Iterable[tuple[bytes, int]],
+        templates: Iterable[str | None],
+        known: Mapping[bytes, Resource],
     ) -> Needs:
         """`needs` and `occupy` for amounts by digest; `known` has `all` accounts by theirs."""
-        found = []
+        found, remaining = [], iter(templates)
         for digest, amount in permits:
+            template = next(remaining, None)
             account = known.get(digest) or self._unnamed.get(digest)
             if account is None:
-                account = self._unnamed[digest] = Resource("", ResourceRules("", 0), 0, None)
+                account = self._unnamed[digest] = Resource("", ResourceRules("", 0), 0, template)
                 account.stored_digest = digest
             if not account.is_bucket:
                 account.refs += 1
@@ -503,6 +513,7 @@ class Resources:
         """Drops an account made by first use, unless that would forget what was taken."""
         if not account.name:
             self._unnamed.pop(account.digest, None)
+            return
         if account.template is None or account.held or account.name in self._value_rules:
             return
         if account.is_bucket and (until := self._needed_until(account)) != self._mono:

@@ -112,7 +112,7 @@ def _hold(
     task = state.tasks.live.get(row.id)
     held = hold_unknown(unit, _pool(state, row), task)
     if task is None:
-        held.needs = state.capacity.resources.occupy_stored(row.permits, accounts)
+        held.needs = state.capacity.resources.occupy_stored(row.permits, row.templates, accounts)
     if held.needs or row.sequence or delays_occurrences(state, row.id):
         # The row does not say when its request was sent.
         held.kept_until = webhook_deadline(state, row.pool, unit.now.mono)

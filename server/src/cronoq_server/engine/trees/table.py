@@ -288,6 +288,7 @@ class Trees:
             permits=tuple((one.digest, amount) for one, amount in needs if not one.is_bucket),
             released=_leases(branch.released),
             is_deleted=branch.is_deleted,
+            templates=tuple(one.template for one, _ in needs if not one.is_bucket),
         )
 
     def close(self) -> None:

@@ -209,6 +209,7 @@ class TestTrees:
                 position=high,
                 leases=((high, b"\0h"),),
                 permits=((b"\0p", 2),),
+                templates=("calls",),
                 released=((5, b"\0r"),),
                 is_deleted=True,
             )
