@@ -13,6 +13,7 @@ from cronoq_server.engine.events import (
     Bulk,
     CancelledByWorker,
     Delete,
+    Failed,
     Redrive,
     Submit,
     SubmitMode,
@@ -128,6 +129,23 @@ def test_history_marks_the_last_attempt_of_each_budget() -> None:
         assert redrive(world, task) == REDRIVEN
     world.crash()
     assert [past.was_last for past in world.detail(task).attempts] == [False, True] * 2
+
+
+@pytest.mark.parametrize("snoozed", [False, True])
+def test_history_marks_the_attempt_before_the_redrive_of_a_waiting_task(snoozed: bool) -> None:
+    """EN-110: a cancel during the wait for a retry leaves no record of its own."""
+    world = World()
+    task, worker = world.add(spec(retry=RetryPolicy(max_attempts=5))), world.join()
+
+    def put_off() -> None:
+        world.report(worker, Failed(*world.out[worker], "", retry_after=SECOND, snoozed=snoozed))
+
+    put_off()
+    world.cancel(task)
+    assert redrive(world, task) == REDRIVEN
+    put_off()
+    world.crash()
+    assert [past.was_last for past in world.detail(task).attempts] == [True, False]
 
 
 def test_success_is_not_redriven() -> None:

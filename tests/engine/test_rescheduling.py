@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cronoq_server.engine.effects import BulkResult, Done, FromStore
-from cronoq_server.engine.events import Bulk, Failed, Reschedule, SetPoolPaused, SlotsSet
+from cronoq_server.engine.events import Bulk, Failed, Redrive, Reschedule, SetPoolPaused, SlotsSet
 from cronoq_server.engine.model import (
     SECOND,
     BulkAction,
@@ -168,6 +168,15 @@ def test_an_expiry_that_the_worker_checks_is_not_passed(has_snoozed):
     assert move(world, task, Rescheduling(SECOND)) == Done(True)
     assert (move(world, task, LATER) == Done(True)) == has_snoozed
     assert move(world, world.add(spec(delay=SECOND, tags=((name, "soon"),))), LATER) == Done(True)
+
+
+def test_a_redrive_lifts_the_expiry_that_a_worker_checks():
+    """EN-321: also if the task has had no attempt."""
+    world = World()
+    task = world.add(spec(tags=(("cronoq.worker_expiry", str(world.wall + HOUR)),)))
+    world.cancel(task)
+    world.ask(Redrive(world.call(), task, found=world.ledger.find([task], [])))
+    assert move(world, task, LATER) == Done(True)
 
 
 def test_what_cannot_be_moved_says_why():

@@ -213,6 +213,23 @@ def test_a_task_that_was_revoked_while_it_ran_is_repeated_only_by_a_redrive():
     assert statuses(result) == [TaskStatus.SUCCEEDED]
 
 
+def test_one_redrive_runs_a_task_that_was_revoked_while_it_ran_and_then_cancelled():
+    """The cancel comes during the wait for a retry, so no attempt records it."""
+    result = tasks.rebuild_index.delay()
+    (pid,), (task,) = notes(f"runs:{result.id}"), tasks_of(result)
+    result.revoke()
+    tasks.note(f"proceed:{result.id}:2", "now")
+    client.pause_pool("celery")
+    try:
+        os.kill(int(pid), signal.SIGKILL)
+        eventually(lambda: client.detail(task).attempts)
+        client.cancel(task)
+    finally:
+        client.resume_pool("celery")
+    client.retry(task)
+    assert statuses(result) == [TaskStatus.SUCCEEDED]
+
+
 def test_a_function_that_ended_before_its_worker_did_keeps_its_state():
     before = datetime.now(UTC)
     result = tasks.add.delay(1, 1)

@@ -1786,7 +1786,7 @@ type Attempt struct {
 	Outcome string `protobuf:"bytes,5,opt,name=outcome,proto3" json:"outcome,omitempty"`
 	// Message from the worker or the server. Empty: none.
 	Message string `protobuf:"bytes,6,opt,name=message,proto3" json:"message,omitempty"`
-	// Whether it used up the task's attempts, so that only a redrive can follow it.
+	// Whether it used up the task's attempts, or the task was redriven after it.
 	WasLast       bool `protobuf:"varint,7,opt,name=was_last,json=wasLast,proto3" json:"was_last,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

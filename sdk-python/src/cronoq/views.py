@@ -102,7 +102,7 @@ class AttemptRecord(msgspec.Struct, frozen=True, kw_only=True):
     """One attempt that did not succeed.
 
     Attributes:
-        was_last: Whether it used up the task's attempts, so that only a redrive can follow it.
+        was_last: Whether it used up the task's attempts, or the task was redriven after it.
             False if it ended on a server before protocol 8.
     """
 

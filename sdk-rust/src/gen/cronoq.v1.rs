@@ -739,7 +739,7 @@ pub struct Attempt {
     /// Message from the worker or the server. Empty: none.
     #[prost(string, tag="6")]
     pub message: ::prost::alloc::string::String,
-    /// Whether it used up the task's attempts, so that only a redrive can follow it.
+    /// Whether it used up the task's attempts, or the task was redriven after it.
     #[prost(bool, tag="7")]
     pub was_last: bool,
 }

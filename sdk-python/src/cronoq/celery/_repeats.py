@@ -63,8 +63,8 @@ def cut_off_attempt(
     """Returns the first attempt that may have begun since the task was published or redriven.
 
     An attempt that snoozed has asked for the next one, and counts only with `or_snoozed`. Those
-    that left the task dead-lettered count only with `or_last`, and not if `note_last_attempt` has
-    noted them for `request`.
+    that left the task dead-lettered or preceded a redrive count only with `or_last`, and not if
+    `note_last_attempt` has noted them for `request`.
     """
     if attempt.number == 1:
         return None

@@ -1145,7 +1145,7 @@ class Attempt(_message.Message):
     message: _builtins.str
     """Message from the worker or the server. Empty: none."""
     was_last: _builtins.bool
-    """Whether it used up the task's attempts, so that only a redrive can follow it."""
+    """Whether it used up the task's attempts, or the task was redriven after it."""
     def __init__(
         self,
         *,

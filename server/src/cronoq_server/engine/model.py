@@ -440,7 +440,7 @@ class PastAttempt(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         outcome: A value of `Outcome`.
         message: The failure message.
         repeats: How many snoozes directly before this one it also stands for.
-        was_last: Whether it used up the budget, so that only a redrive can follow it.
+        was_last: Whether it used up the budget, or the task was redriven after it.
     """
 
     number: int

@@ -547,7 +547,7 @@ export interface Attempt {
   outcome: string;
   /** Message from the worker or the server. Empty: none. */
   message: string;
-  /** Whether it used up the task's attempts, so that only a redrive can follow it. */
+  /** Whether it used up the task's attempts, or the task was redriven after it. */
   wasLast: boolean;
 }
 

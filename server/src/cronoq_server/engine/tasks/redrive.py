@@ -27,6 +27,7 @@ from cronoq_server.engine.filters import SCHEDULE_TAG
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
     ErrorReason,
+    PastAttempt,
     Refusal,
     Rewind,
     Status,
@@ -577,7 +578,7 @@ def _adopt(unit: UnitOfWork, stored: StoredTask, end: StatusChanged) -> Task:
         attempts_max=end.attempt + retry.max_attempts,
         started_at=end.started_at,
         progress=end.progress,
-        history=end.history,
+        history=_closed(end.history),
         put_back=state.ids.take() if state.ids.left() else state.ids.last,
     )
     derive_instants(task)
@@ -589,6 +590,13 @@ def _adopt(unit: UnitOfWork, stored: StoredTask, end: StatusChanged) -> Task:
         state.trees.touch(state.trees.branches[task.id])
     unit.closed_journals.pop(task.id, None)
     return task
+
+
+def _closed(history: tuple[PastAttempt, ...]) -> tuple[PastAttempt, ...]:
+    """Marks where a redrive came; a task that ended while it waited has no record of that end."""
+    if not history:
+        return history
+    return (*history[:-1], msgspec.structs.replace(history[-1], was_last=True))
 
 
 def is_outdated(state: State, change: StatusChanged) -> bool:

@@ -167,8 +167,8 @@ def _expiry(task: Task) -> Instant | None:
     if not value.isdecimal():
         return None
     # A history that was left to the store may hide this, which errs towards a refusal.
-    is_lifted = any(past.was_last or past.outcome in _LIFTS_WORKER_EXPIRY for past in task.history)
-    return None if is_lifted else int(value)
+    is_lifted = any(past.outcome in _LIFTS_WORKER_EXPIRY for past in task.history)
+    return None if is_lifted or task.put_back else int(value)
 
 
 def _blocked_by(state: State, task: Task) -> str:

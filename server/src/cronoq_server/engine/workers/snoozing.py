@@ -45,10 +45,10 @@ def snooze(
 
 
 def _in_a_row(state: State, task: Task) -> int:
-    """How many attempts directly before the running one snoozed; a recorded step starts anew."""
+    """How many attempts directly before the running one snoozed, since a step or a redrive."""
     journal = state.steps.journals.get(task.id)
     if not task.history or (journal is not None and journal.progressed):
         return 0
     last = task.history[-1]
     is_row = last.outcome == Outcome.SNOOZED and last.number + 1 == task.attempt
-    return last.repeats + 1 if is_row else 0
+    return last.repeats + 1 if is_row and not last.was_last else 0
