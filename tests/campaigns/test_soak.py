@@ -9,7 +9,7 @@ import re
 import pytest
 
 from tests.campaigns import soak
-from tests.campaigns._soak_measure import Sample, Took, growth, look, p99, recovered_s
+from tests.campaigns._soak_measure import Sample, Took, by_minute, growth, look, p99, recovered_s
 
 
 def samples(mib_per_hour: float, *, swing: float = 1.0, files: int = 0) -> list[Sample]:
@@ -31,6 +31,12 @@ def test_memory_that_grows_is_not_flat() -> None:
     seen = growth(samples(40))
     assert not seen.is_flat
     assert seen.mib_per_hour == pytest.approx(40, rel=0.05)
+
+
+def test_the_memory_by_minute_shows_a_step() -> None:
+    """It tells one peak of load from a steady leak."""
+    looks = [Sample(at, 100 + at % 2 + 4 * (at >= 90), 20) for at in range(0, 180, 5)]
+    assert by_minute(looks) == [(100, 101), (100, 105), (104, 105)]
 
 
 def test_files_that_are_not_closed_are_seen() -> None:

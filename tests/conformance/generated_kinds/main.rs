@@ -175,7 +175,7 @@ async fn main() -> anyhow::Result<()> {
     for rank in [-1, 0, 1 << 40] {
         assert_eq!(serde_json::to_string(&read(rank)?)?, ranked(rank));
     }
-    assert_eq!(read(-1)?.rank, awkward_kinds::RankedRank::Minus1);
+    assert_eq!(read(-1)?.rank, awkward_kinds::RankedPayloadRank::Minus1);
     assert!(read(1).is_err());
     // Base64 in a union is sent on as bytes.
     let parcel = |pin| format!(r#"{{"to":[{{"op":"locker","pin":{pin}}}]}}"#);
