@@ -103,7 +103,7 @@ class AttemptRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         was_last: Whether it used up the task's attempts, or the task was redriven after it.
-            False if it ended on a server before protocol 8.
+            A server before protocol 8 does not set it.
     """
 
     number: int

@@ -141,9 +141,8 @@ class OperatorCalls:
         views = await self._engine.ask(tuple, lambda call: ListResources(call, scope))
         for view in views:
             admin.fill_resource(response.resources.add(), view)
-        unnamed = sum(view.unnamed for view in views)
-        named = sum(view.values for view in views) - unnamed
-        response.values_omitted = unnamed + max(0, named - self._engine.limits.max_list)
+        named = sum(view.values - view.unnamed for view in views)  # which a search can find
+        response.values_omitted = max(0, named - self._engine.limits.max_list)
         cap_values(response, self._engine.limits.max_message_bytes)
         return response
 

@@ -34,8 +34,7 @@ _OPEN, _CLOSING = re.compile(r"(?<!\w)'(?!\s)[^']*$|'$"), re.compile(rf"'(?!{LET
 _BEFORE_ADDRESS = re.compile(r"(?:\b[a-z]+ |[<=])$")
 _CLASS = re.compile(r"[A-Za-z0-9_.]+(?:Error|Exception)")
 """As in Java's `PaymentException@1b6d3586`."""
-_BEFORE_STATUS = re.compile(r"\b(http|smtp|status|code|errno|error)[ :=]{1,3}$", re.IGNORECASE)
-_FAILURE_STATUS = re.compile(r"[45]\d\d")
+_BEFORE_STATUS = re.compile(r"\b(?:http|smtp|status|code|errno|error)[ :=]{1,3}$", re.IGNORECASE)
 _NAME_MAX = 4
 """Characters of a Chinese, Japanese or Korean name; more are a phrase."""
 
@@ -54,12 +53,9 @@ def _masked_address(found: re.Match[str]) -> str:
         return found[0]
     line, start = found.string, found.start()
     name, before, after = line[start : found.start("domain")], line[:start], line[found.end() :]
-    if name.isdecimal() and len(name) <= 3 and (word := _BEFORE_STATUS.search(before)):
-        if "." not in found["domain"].rstrip("."):  # `HTTP 503@upstream`
-            return found[0]
-        # Anything may follow `error`. Without its domain, a status cannot give away an address.
-        is_status = word[1].lower() != "error" or _FAILURE_STATUS.fullmatch(name)
-        return f"{name}@#" if is_status else "#"
+    if name.isdecimal() and len(name) <= 3 and _BEFORE_STATUS.search(before):
+        # `error 111@db.example.org` reads as a status and as an address, so only the number stays.
+        return f"{name}@#" if "." in found["domain"].rstrip(".") else found[0]
     if _CLASS.fullmatch(name) and not before:
         return found[0]
     # In `b'ann@example.org'` the apostrophe opens a quotation, unlike in `o'brien@example.org`.

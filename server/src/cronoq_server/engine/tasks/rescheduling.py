@@ -43,13 +43,6 @@ from cronoq_server.engine.workers.undecided import answer_after
 _WORKER_EXPIRY_TAG = "cronoq.worker_expiry"
 """Tag with the instant after which a worker discards the task, as Celery's does."""
 
-_LIFTS_WORKER_EXPIRY = (
-    Outcome.SNOOZED,
-    # Only a redrive can follow these.
-    Outcome.FAILED_PERMANENTLY,
-    Outcome.CANCELLED_BY_WORKER,
-    Outcome.CANCELLED_BY_CLIENT,
-)
 _UNSUPPORTED = Refusal(
     ErrorReason.UNSUPPORTED, "rescheduling needs a store that keeps the state of journals"
 )
@@ -167,8 +160,8 @@ def _expiry(task: Task) -> Instant | None:
     if not value.isdecimal():
         return None
     # A history that was left to the store may hide this, which errs towards a refusal.
-    is_lifted = any(past.outcome in _LIFTS_WORKER_EXPIRY for past in task.history)
-    return None if is_lifted or task.put_back else int(value)
+    has_snoozed = any(past.outcome == Outcome.SNOOZED for past in task.history)
+    return None if has_snoozed or task.put_back else int(value)
 
 
 def _blocked_by(state: State, task: Task) -> str:
