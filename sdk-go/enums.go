@@ -83,7 +83,8 @@ type enumCheck struct {
 	isStrict  bool
 }
 
-// in passes a zero where the payload may have had no value. Types that decode themselves are their own judges.
+// in passes a zero where the payload may have had no value; for a generated enum, that takes an optional
+// field. Types that decode themselves are their own judges.
 func (c enumCheck) in(value reflect.Value, mayBeAbsent bool) error {
 	if !value.IsValid() || !holdsEnum(value.Type()) {
 		return nil
@@ -103,6 +104,9 @@ func (c enumCheck) in(value reflect.Value, mayBeAbsent bool) error {
 		}
 		for _, field := range fields {
 			part, _ := value.FieldByIndexErr(field.index) // Invalid behind a nil pointer.
+			if !part.IsValid() || ((field.omitEmpty || field.omitZero) && part.IsZero()) {
+				continue
+			}
 			if err := c.in(part, true); err != nil {
 				return err
 			}
@@ -113,7 +117,7 @@ func (c enumCheck) in(value reflect.Value, mayBeAbsent bool) error {
 				return err
 			}
 		}
-	case !mayBeAbsent || !value.IsZero():
+	case !mayBeAbsent || !value.IsZero() || implements[closedEnum](value.Type()):
 		return c.inScalar(value)
 	}
 	return nil

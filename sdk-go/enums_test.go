@@ -66,6 +66,7 @@ func TestAGeneratedEnumRefusesAnUnknownValue(t *testing.T) {
 			{object{"base": object{"finish": "satin"}}, `"satin" is not`},
 			{object{"grade": 0}, "0 is not a value of cronoq.grade"},
 			{object{"pair": []any{1, 3}}, "3 is not"},
+			{object{"pair": []any{1, 0}}, "0 is not"},
 			{object{"coats": []any{"matt", ""}}, `"" is not`},
 			{object{"stock": object{"satin": 1}}, `"satin" is not`},
 			{object{"stock": object{"matt": 3}}, "3 is not"},
@@ -78,6 +79,24 @@ func TestAGeneratedEnumRefusesAnUnknownValue(t *testing.T) {
 		}
 		if err := sendAs(t, codec, "", new(finish)); err == nil {
 			t.Errorf("%T took an empty string as a whole payload", codec)
+		}
+	}
+}
+
+func TestOnlyAGeneratedEnumRefusesZeroInARequiredField(t *testing.T) {
+	type object = map[string]any
+	type order struct {
+		Grade grade `json:"grade"`
+		Tint  tint  `json:"tint"`
+	}
+	for _, codec := range []Codec{JSONCodec{}, MsgpackCodec{}, JSONCodec{Strict: true}} {
+		for _, sent := range []object{{"grade": 0, "tint": "red"}, {"tint": "red"}} {
+			if err := sendAs(t, codec, sent, new(order)); !errors.Is(err, ErrPayload) {
+				t.Errorf("%T, %v: got %v", codec, sent, err)
+			}
+		}
+		if err := sendAs(t, codec, object{"grade": 1, "tint": ""}, new(order)); err != nil {
+			t.Errorf("%T: %v", codec, err)
 		}
 	}
 }
