@@ -22,6 +22,7 @@ pub(crate) enum Doubt {
     Undecided,
     RoundedOffset,
     NullInSome,
+    VariantNumber,
 }
 
 impl Doubt {
@@ -51,6 +52,10 @@ impl Doubt {
             Self::NullInSome => {
                 "a Some that holds None, () or Value::Null is written as null, and read as None; drop \
                  the outer Option, or use a bool, an enum or a struct"
+            }
+            Self::VariantNumber => {
+                "an enum takes an integer for the position of a variant; send the variant's name, or \
+                 read integers with serde_repr"
             }
             Self::Undecided => {
                 "it could not be told whether a flattened struct or an enum keeps the value; use a \

@@ -1,5 +1,6 @@
 //! Finds the values that a type has lost without an error: numbers that an untyped value cannot hold,
-//! and bytes that a buffered `Vec<u8>` has refused, so that another variant was chosen.
+//! bytes that a buffered `Vec<u8>` has refused, so that another variant was chosen, and integers that
+//! an enum has taken for the position of a variant.
 
 use std::collections::BTreeSet;
 
@@ -22,6 +23,9 @@ const ROUNDED_LENGTH_MIN: usize = 20;
 /// Checks `reading`. The last call of `read`, if any, has the same value again.
 pub(crate) fn check(reading: &Reading<'_>, read: &mut ReadTyped<'_>) -> Result<(), String> {
     let Reading { payload, syntax, marks, ref seen, .. } = *reading;
+    if seen.has_variant_number {
+        reading.report("", Doubt::VariantNumber)?;
+    }
     if seen.type_name.is_none() {
         let is_safe = !has_unfit_number(reading);
         return if is_safe { Ok(()) } else { reading.report("", Doubt::UnseenNumber) };

@@ -53,6 +53,20 @@ fn nan_in_a_json_value_is_a_loss() {
 }
 
 #[test]
+fn an_integer_for_the_name_of_a_variant_is_a_loss() {
+    #[derive(Debug, PartialEq, Deserialize)]
+    enum Status {
+        Open,
+        Closed(bool),
+    }
+    assert!(is_refused::<File<Status>>((&packed(0), MSGPACK_TYPE)));
+    assert!(is_refused::<File<Vec<Option<Status>>>>((&packed([0]), MSGPACK_TYPE)));
+    assert!(is_refused::<File<Status>>((&packed(BTreeMap::from([(1, true)])), MSGPACK_TYPE)));
+    assert!(!is_refused::<File<Status>>((&packed("Open"), MSGPACK_TYPE)));
+    assert!(!is_refused::<File<Either<Status, u8>>>((&packed(0), MSGPACK_TYPE)));
+}
+
+#[test]
 fn a_wide_integer_in_a_json_value_is_a_loss() {
     for number in [(1i128 << 64) + 1, -(1 << 63) - 1, 10i128.pow(30)] {
         let payload = format!(r#"{{"text":"\"\\","data":{number}}}"#);

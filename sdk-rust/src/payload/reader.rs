@@ -14,6 +14,7 @@ use serde::de::{self, DeserializeSeed, Deserializer, IntoDeserializer, Visitor};
 
 use crate::payload::marks::Marks;
 use crate::payload::timestamps::{TIMESTAMP_TYPE, timestamp_text};
+use crate::payload::watched;
 
 /// How a `Payload` asks for bytes; nothing else that is read is called so.
 pub(crate) const PAYLOAD_NAME: &str = "$cronoq::Payload";
@@ -397,7 +398,11 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
         _: &'static [Name],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        if self.skip(&[Marker::FixMap(1).to_u8()]) {
+        let has_content = self.skip(&[Marker::FixMap(1).to_u8()]);
+        if rmp::decode::read_int::<u64, _>(&mut { self.rest }).is_ok() {
+            watched::note_variant_number();
+        }
+        if has_content {
             self.items(1, |items| visitor.visit_enum(MapAccessDeserializer::new(items)))
         } else if self.is_text() {
             visitor.visit_enum(self.text()?.into_deserializer())

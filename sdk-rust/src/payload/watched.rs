@@ -36,6 +36,9 @@ pub(crate) struct Seen {
     /// Whether an untagged enum has buffered binary that a `String` would take. An enum inside
     /// another type's buffer is not seen.
     pub(crate) has_utf8_binary: bool,
+    /// Whether an enum was given an integer for a variant's name. It outlasts the deserializer that
+    /// has refused it, since the one for compact payloads then takes it.
+    pub(crate) has_variant_number: bool,
     buffering: Buffering,
 }
 
@@ -63,6 +66,10 @@ fn note_binary<T>(bytes: &[u8]) {
             }
         });
     }
+}
+
+pub(crate) fn note_variant_number() {
+    note(|seen| seen.has_variant_number = true);
 }
 
 /// A float that is not finite or may be a rounded integer, given to a type that is no float.
