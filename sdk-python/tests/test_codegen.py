@@ -114,6 +114,16 @@ def test_null_is_left_out_only_where_that_means_the_same(load, field, is_sent):
     assert msgspec.to_builtins(read) == ({"to": None} if is_sent else {})
 
 
+def test_an_enum_of_wide_integers_is_checked_or_warned_of(load):
+    """It must not become a plain integer in silence."""
+    payload = load(record(rank={"enum": [1, 2**53 + 1]})).JobPayload
+    assert msgspec.convert({"rank": 2**53 + 1}, payload).rank == 2**53 + 1
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.convert({"rank": 2**53}, payload)
+    (warning,) = generate([KindSchemas("p", "job", "", {"enum": [2**63]})], "go").warnings
+    assert "beyond a signed 64-bit integer" in warning
+
+
 def test_a_tag_with_a_default_still_tells_members_apart(load):
     """Such a tag is not required by pydantic's schema."""
 

@@ -172,11 +172,16 @@ async fn main() -> anyhow::Result<()> {
     }
     let ranked = |rank: i64| format!(r#"{{"rank":{rank}}}"#);
     let read = |rank| serde_json::from_str::<awkward_kinds::Ranked>(&ranked(rank));
-    for rank in [-1, 0, 1 << 40] {
+    for rank in [i64::MIN, -1, 0, (1 << 53) + 1] {
         assert_eq!(serde_json::to_string(&read(rank)?)?, ranked(rank));
     }
     assert_eq!(read(-1)?.rank, awkward_kinds::RankedPayloadRank::Minus1);
     assert!(read(1).is_err());
+    // An enum of strings does not take an object whose key is one of them.
+    for text in [r#"{"by":"error"}"#, r#"{"by":{"error":null}}"#] {
+        let read: awkward_kinds::Sorted = serde_json::from_str(text)?;
+        assert_eq!(serde_json::to_string(&read)?, text);
+    }
     // Base64 in a union is sent on as bytes.
     let parcel = |pin| format!(r#"{{"to":[{{"op":"locker","pin":{pin}}}]}}"#);
     let read = |pin| serde_json::from_str::<awkward_kinds::Parcel>(&parcel(pin));

@@ -1,9 +1,11 @@
 // Handles the kinds of pool "typescript", or with "call" calls the other pools' through definitions.
 
+import { deepStrictEqual } from "node:assert";
+
 import { Client, defineTask, Worker } from "cronoq";
 import * as z from "zod";
 
-import "./awkward_kinds.js";
+import * as awkward from "./awkward_kinds.js";
 import * as go from "./go_kinds.js";
 import * as python from "./python_kinds.js";
 import * as rust from "./rust_kinds.js";
@@ -92,6 +94,9 @@ async function call(sample: unknown): Promise<void> {
         console.log(JSON.stringify(await handle.result()));
     }
     client.close();
+    const ranks = [-1, 2n ** 53n + 1n, 1, 2n ** 53n];
+    const known = ranks.map((rank) => awkward.RankedPayload.safeParse({ rank }).success);
+    deepStrictEqual(known, [true, true, false, false]);
 }
 
 /** Never runs: the compiler must refuse each marked line. */

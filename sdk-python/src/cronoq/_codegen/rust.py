@@ -203,25 +203,17 @@ class RustWriter(Writer):
     def _declaration(self, name: str, of: Enumeration | Record | Union) -> str:
         if isinstance(of, Record):
             return _item(of.description, self._struct(name, of))
-        if isinstance(of, Enumeration) and not of.is_text:
-            return _integer_enum(name, of)
-        body = []
         if isinstance(of, Enumeration):
-            head = [_DERIVE_COPY]
-            variants = _value_names(of.values)
-            for value in of.values:
-                body += [*_renamed(variants[value], value), f"    {variants[value]},"]
-        else:
-            head = [_DERIVE, "#[serde(untagged)]"]
-            names = _variants(of)
-            # A float would take integers too, and a record would take a list of its fields.
-            for member in sorted(
-                of.members, key=lambda one: (isinstance(one, Record), one is Scalar.NUMBER)
-            ):
-                if member is Scalar.NUMBER and Integer() in of.members:
-                    # It would also take and round those that are too large for `i64`.
-                    body.append(f"    {Scope(set(names.values())).take('Unsigned')}(u64),")
-                body.append(f"    {names[member]}({self._type(member)}),")
+            return _text_enum(name, of) if of.is_text else _integer_enum(name, of)
+        head, body, names = [_DERIVE, "#[serde(untagged)]"], [], _variants(of)
+        # A float would take integers too, and a record would take a list of its fields.
+        for member in sorted(
+            of.members, key=lambda one: (isinstance(one, Record), one is Scalar.NUMBER)
+        ):
+            if member is Scalar.NUMBER and Integer() in of.members:
+                # It would also take and round those that are too large for `i64`.
+                body.append(f"    {Scope(set(names.values())).take('Unsigned')}(u64),")
+            body.append(f"    {names[member]}({self._type(member)}),")
         return _item(of.description, [*head, f"pub enum {name} {{", *body, "}"])
 
     def _struct(self, name: str, record: Record) -> list[str]:
@@ -303,9 +295,20 @@ def _value_names(values: list[str]) -> dict[str, str]:
     return distinct_names(values, lambda label: pascal(label, "value"), {"Self"})
 
 
+def _text_enum(name: str, of: Enumeration) -> str:
+    """An enum that reads only strings; serde's derive would also take `0` and `{"open": null}`."""
+    variants = _value_names(of.values)
+    enum = [_DERIVE_COPY, '#[serde(try_from = "String")]', f"pub enum {name} {{"]
+    for value in of.values:
+        enum += [*_renamed(variants[value], value), f"    {variants[value]},"]
+    arms = {_string(value): variants[value] for value in of.values}
+    read = _try_from(name, "String", "value.as_str()", arms)
+    return "\n\n".join([_item(of.description, [*enum, "}"]), read])
+
+
 def _integer_enum(name: str, of: Enumeration) -> str:
     """An enum that is read and written as its discriminant; serde's derives would use names."""
-    variants = {value: f"{'Minus' if value < 0 else 'Value'}{abs(value)}" for value in of.values}
+    variants = {str(one): f"{'Minus' if one < 0 else 'Value'}{abs(one)}" for one in of.values}
     enum = [
         _DERIVE_COPY,
         '#[serde(into = "i64", try_from = "i64")]',
@@ -321,19 +324,25 @@ def _integer_enum(name: str, of: Enumeration) -> str:
         "    }",
         "}",
     ]
-    read = [
-        f"impl std::convert::TryFrom<i64> for {name} {{",
+    read = _try_from(name, "i64", "value", variants)
+    return "\n\n".join([_item(of.description, enum), _item("", write), read])
+
+
+def _try_from(name: str, source: str, matched: str, variants: dict[str, str]) -> str:
+    """The conversion to an enum, whose `variants` are keyed by their literals."""
+    lines = [
+        f"impl std::convert::TryFrom<{source}> for {name} {{",
         "    type Error = String;",
         "",
-        "    fn try_from(value: i64) -> Result<Self, String> {",
-        "        match value {",
+        f"    fn try_from(value: {source}) -> Result<Self, String> {{",
+        f"        match {matched} {{",
         *(f"            {value} => Ok(Self::{variant})," for value, variant in variants.items()),
-        '            _ => Err(format!("unknown enum value {value}")),',
+        '            _ => Err(format!("unknown enum value {value:?}")),',
         "        }",
         "    }",
         "}",
     ]
-    return "\n\n".join([_item(of.description, enum), _item("", write), _item("", read)])
+    return _item("", lines)
 
 
 def _variants(union: Union) -> dict[Type, str]:

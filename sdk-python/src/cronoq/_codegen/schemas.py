@@ -62,6 +62,7 @@ PARTS_MAX = 1000
 """Parts of one type expression; through references, a small schema could double it many times."""
 
 _SAFE = 2**53
+_INT64 = range(-(2**63), 2**63)
 _WIDTH = re.compile(r"(u?)int(8|16|32|64|128)")
 _SCALARS = {"null": Scalar.NULL, "boolean": Scalar.BOOLEAN, "number": Scalar.NUMBER}
 _DEFAULT_SHOWN_MAX = 40
@@ -284,12 +285,12 @@ class _Reader:
         found: Type
         if values and not given:
             return Scalar.NULL
-        if kinds == {str} or (kinds == {int} and all(abs(value) < _SAFE for value in given)):
+        if kinds == {str} or (kinds == {int} and all(value in _INT64 for value in given)):
             found = Enumeration(*self._naming(schema, at), list(dict.fromkeys(given)))
         elif kinds == {bool}:
             found = Scalar.TRUE if all(given) else Scalar.BOOLEAN if any(given) else Scalar.FALSE
         elif kinds == {int}:
-            found = Integer()
+            return Unsupported(at.place, "an enum with a value beyond a signed 64-bit integer")
         elif kinds and kinds <= {int, float}:
             found = Scalar.NUMBER
         else:

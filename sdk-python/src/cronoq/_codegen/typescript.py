@@ -249,7 +249,9 @@ def _or(expression: str, other: str) -> str:
 
 
 def _literal(value: str | int) -> str:
-    return quoted(value, braced_escape, best_quote(value)) if isinstance(value, str) else str(value)
+    if isinstance(value, str):
+        return quoted(value, braced_escape, best_quote(value))
+    return str(value) if abs(value) < 2**53 else f"{value}n"  # which the SDK reads as a bigint
 
 
 def _alias(name: str, members: list[str]) -> str:
