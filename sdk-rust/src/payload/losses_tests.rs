@@ -59,6 +59,13 @@ fn an_integer_for_the_name_of_a_variant_is_a_loss() {
         Open,
         Closed(bool),
     }
+    #[derive(Debug, PartialEq, Deserialize)]
+    #[serde(tag = "data")]
+    enum Tagged {
+        Open,
+    }
+    assert!(is_refused::<Tagged>((&packed(0), MSGPACK_TYPE)));
+    assert!(!is_refused::<Tagged>((&packed("Open"), MSGPACK_TYPE)));
     assert!(is_refused::<File<Status>>((&packed(0), MSGPACK_TYPE)));
     assert!(is_refused::<File<Vec<Option<Status>>>>((&packed([0]), MSGPACK_TYPE)));
     assert!(is_refused::<File<Status>>((&packed(BTreeMap::from([(1, true)])), MSGPACK_TYPE)));

@@ -113,6 +113,13 @@ impl<'a> Reader<'a> {
         matches!(self.marker(), Ok(M::FixStr(_) | M::Str8 | M::Str16 | M::Str32))
     }
 
+    /// Notes it if the next value, which is to name a variant, is an integer.
+    fn note_variant_number(&self) {
+        if rmp::decode::read_int::<u64, _>(&mut { self.rest }).is_ok() {
+            watched::note_variant_number();
+        }
+    }
+
     /// Reads a value that is known not to be an array or a map.
     fn scalar(&mut self) -> Result<ValueRef<'a>, Error> {
         rmpv::decode::read_value_ref(&mut self.rest).map_err(invalid)
@@ -399,9 +406,7 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
         visitor: V,
     ) -> Result<V::Value, Error> {
         let has_content = self.skip(&[Marker::FixMap(1).to_u8()]);
-        if rmp::decode::read_int::<u64, _>(&mut { self.rest }).is_ok() {
-            watched::note_variant_number();
-        }
+        self.note_variant_number();
         if has_content {
             self.items(1, |items| visitor.visit_enum(MapAccessDeserializer::new(items)))
         } else if self.is_text() {
@@ -411,7 +416,14 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
         }
     }
 
-    serde::forward_to_deserialize_any! { f32 f64 char tuple_struct map identifier ignored_any }
+    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        if !self.is_key {
+            self.note_variant_number(); // It is the tag of an internally tagged enum.
+        }
+        self.deserialize_any(visitor)
+    }
+
+    serde::forward_to_deserialize_any! { f32 f64 char tuple_struct map ignored_any }
 }
 
 /// The items of an array, or the pairs of a map.
