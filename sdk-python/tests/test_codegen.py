@@ -124,6 +124,15 @@ def test_an_enum_of_wide_integers_is_checked_or_warned_of(load):
     assert "beyond a signed 64-bit integer" in warning
 
 
+@pytest.mark.parametrize(
+    "field", [{"anyOf": [{"enum": [1, 2**53 + 1]}, {"type": "number"}]}, {"enum": [0.5, 2**53 + 1]}]
+)
+def test_a_float_does_not_round_the_wide_integers_of_an_enum(load, field):
+    """A float alone stands only for the integers that it can hold."""
+    payload = load(record(rank=field)).JobPayload
+    assert msgspec.convert({"rank": 2**53 + 1}, payload).rank == 2**53 + 1
+
+
 def test_a_tag_with_a_default_still_tells_members_apart(load):
     """Such a tag is not required by pydantic's schema."""
 

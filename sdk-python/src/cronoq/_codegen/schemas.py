@@ -292,6 +292,8 @@ class _Reader:
         elif kinds == {int}:
             return Unsupported(at.place, "an enum with a value beyond a signed 64-bit integer")
         elif kinds and kinds <= {int, float}:
+            if any(isinstance(value, int) and abs(value) >= _SAFE for value in given):
+                return Unsupported(at.place, "an enum of floats and integers beyond 2^53")
             found = Scalar.NUMBER
         else:
             return Unsupported(at.place, "an enum that is not one of strings or of numbers")
@@ -324,7 +326,7 @@ class _Reader:
         if not members:
             return Scalar.NULL
         if Scalar.NUMBER in members:  # msgspec would try only the enum for a whole number.
-            members = [one for one in members if not isinstance(one, Enumeration) or one.is_text]
+            members = list(dict.fromkeys(map(_beside_float, members)))
         members = self._with_one_enumeration(members, schema, at)
         if len(members) > 1 or not has_null:  # A discriminated union can have one member.
             self._alternatives.append([one for one in members if isinstance(one, Record)])
@@ -535,6 +537,13 @@ def _string(schema: Schema) -> Type:
     is_bytes = schema.get("contentEncoding") == "base64" or schema.get("format") == "byte"
     # zod's z.base64() is a string that has a pattern.
     return Scalar.BYTES if is_bytes and "pattern" not in schema else Scalar.STRING
+
+
+def _beside_float(member: Type) -> Type:
+    """A union's float stands for an enum of integers, unless it would round them."""
+    if not isinstance(member, Enumeration) or member.is_text:
+        return member
+    return Scalar.NUMBER if all(abs(value) < _SAFE for value in member.values) else Integer()
 
 
 def _integer(schema: Schema) -> Type:
