@@ -1316,6 +1316,18 @@ def test_the_redrive_of_a_task_that_was_revoked_ahead_says_what_to_do():
     assert "with a new id" in tasks_of(result)[0].message
 
 
+def test_a_redrive_runs_a_revoked_task_that_another_task_has_published():
+    client.pause_pool("celery")
+    try:
+        result = tasks.add.apply_async([1, 1], parent_id=str(uuid.uuid4()))
+        result.revoke()
+    finally:
+        client.resume_pool("celery")
+    assert statuses(result) == [TaskStatus.CANCELLED]
+    client.retry(tasks_of(result)[0])
+    assert statuses(result) == [TaskStatus.SUCCEEDED]
+
+
 def test_a_bulk_redrive_revives_nothing_that_revoke_has_left():
     other, since = other_app(), datetime.now(UTC)
     for _ in range(2):

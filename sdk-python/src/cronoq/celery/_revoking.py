@@ -18,7 +18,7 @@ from kombu.exceptions import ContentDisallowed, DecodeError
 from cronoq import Attempt, BulkAction, TaskFilter, TaskInfo, TaskStatus
 from cronoq._safe_logger import SafeLogger
 from cronoq.blocking import Client
-from cronoq.errors import CronoqError
+from cronoq.errors import CronoqError, PermissionDeniedError, TaskUnknownError
 
 from ._counting import count_members_once
 from ._marks import is_key_taken, leave_marks
@@ -87,7 +87,16 @@ def is_revoked(
         return True
     # A chain or a series of retries may outlast the server's mark.
     is_follow_up = request.parent_id or request.request_dict.get("retries")
-    return bool(is_follow_up) and has_revocation(app, task_id)
+    if not is_follow_up or not has_revocation(app, task_id):
+        return False
+    return is_known or not _is_redriven(client, attempt)
+
+
+def _is_redriven(client: Client, attempt: Attempt) -> bool:
+    try:
+        return while_leased(lambda: client.detail(attempt.task_id)).redriven
+    except TaskUnknownError, PermissionDeniedError:  # The credential does not reach the task.
+        return False
 
 
 def _is_revoked_elsewhere(app: Any, client: Client, attempt: Attempt, task_id: str) -> bool:

@@ -177,7 +177,7 @@ class Runner:
     def _discard(self, attempt: Attempt, request: Any, reason: str) -> Cancel:
         self._spare_chain(attempt, request)
         record_revoked(request, reason)
-        if reason == "revoked" and attempt.number > 1 and is_known_id(attempt.key, request.id):
+        if reason == "revoked" and is_known_id(attempt.key, request.id):
             reason += "; this outlasts a redrive, so publish the task again with a new id"
         return Cancel(reason)
 
