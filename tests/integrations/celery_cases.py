@@ -1328,6 +1328,21 @@ def test_a_redrive_runs_a_revoked_task_that_another_task_has_published():
     assert statuses(result) == [TaskStatus.SUCCEEDED]
 
 
+@pytest.mark.parametrize(("since", "is_stopped"), [([], False), (["snoozed"], True)])
+def test_a_revocation_after_a_redrive_outlasts_the_servers_mark(monkeypatch, since, is_stopped):
+    """Only the result backend knows of it after a long snooze."""
+    records = [
+        SimpleNamespace(number=n, outcome=each, was_last=n == 1)
+        for n, each in enumerate(["failed", *since], 1)
+    ]
+    history = SimpleNamespace(detail=lambda _: SimpleNamespace(attempts=records, redriven=True))
+    monkeypatch.setattr(_revoking, "is_key_taken", lambda *_: False)
+    monkeypatch.setattr(_revoking, "has_revocation", lambda *_: True)
+    request = SimpleNamespace(id="child", parent_id="parent")
+    attempt = SimpleNamespace(task_id=1, key="", number=len(records) + 1)
+    assert _revoking.is_revoked(app, history, request, attempt) == is_stopped
+
+
 def test_a_bulk_redrive_revives_nothing_that_revoke_has_left():
     other, since = other_app(), datetime.now(UTC)
     for _ in range(2):

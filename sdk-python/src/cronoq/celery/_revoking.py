@@ -89,7 +89,9 @@ def is_revoked(
     is_follow_up = request.parent_id or request.request_dict.get("retries")
     if not is_follow_up or not has_revocation(app, task_id):
         return False
-    return is_known or not _is_redriven(client, attempt)
+    if is_known or not _is_redriven(client, attempt):
+        return True
+    return bool(cut_off_attempt(client, attempt, or_snoozed=True))  # It may be revoked since.
 
 
 def _is_redriven(client: Client, attempt: Attempt) -> bool:
