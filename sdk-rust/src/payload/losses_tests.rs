@@ -1,9 +1,10 @@
 //! Values that a type changes or passes over without an error.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use serde::Deserialize;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::{DeserializeOwned, Deserializer, IgnoredAny, Visitor};
 use serde_bytes::ByteBuf;
 use serde_json::{Value as Json, json};
 
@@ -71,6 +72,61 @@ fn an_integer_for_the_name_of_a_variant_is_a_loss() {
     assert!(is_refused::<File<Status>>((&packed(BTreeMap::from([(1, true)])), MSGPACK_TYPE)));
     assert!(!is_refused::<File<Status>>((&packed("Open"), MSGPACK_TYPE)));
     assert!(!is_refused::<File<Either<Status, u8>>>((&packed(0), MSGPACK_TYPE)));
+}
+
+#[test]
+fn an_integer_for_a_buffered_variant_is_a_loss() {
+    #[derive(Debug, PartialEq, Deserialize)]
+    enum Status {
+        Open,
+        Closed(bool),
+    }
+    #[derive(Debug, PartialEq, Deserialize)]
+    #[serde(tag = "data")]
+    enum Tagged {
+        Open,
+    }
+    let closed = packed(BTreeMap::from([(1, true)]));
+    let sent = (&closed[..], MSGPACK_TYPE);
+    assert!(is_refused::<Buffered<File<Status>>>(sent));
+    assert!(is_refused::<Buffered<Option<File<Status>>>>(sent));
+    assert!(is_refused::<File<Either<Status, IgnoredAny>>>(sent));
+    assert!(!is_refused::<File<Either<BTreeMap<u8, bool>, Status>>>(sent));
+    let read: Buffered<File<Status>> = decode(&JsonCodec, sent.0, sent.1).unwrap();
+    assert_eq!(read.inner.data, Status::Closed(true));
+    for other in [packed(BTreeMap::from([(1, "text")])), packed(BTreeMap::from([(2, true)]))] {
+        assert!(!is_refused::<File<Either<Status, IgnoredAny>>>((&other, MSGPACK_TYPE)));
+    }
+    for sent in [(&packed(0)[..], MSGPACK_TYPE), (br#"{"data":0}"#, JSON_TYPE)] {
+        assert!(is_refused::<Buffered<Tagged>>(sent));
+        assert!(is_refused::<Either<Tagged, IgnoredAny>>(sent));
+        assert!(!is_refused::<Buffered<File<u8>>>(sent));
+        assert!(!is_refused::<File<Either<Status, u8>>>(sent));
+    }
+}
+
+#[test]
+fn a_buffered_visitor_gets_an_unsigned_integer_as_such() {
+    struct Unsigned;
+    impl<'de> Deserialize<'de> for Unsigned {
+        fn deserialize<D: Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
+            source.deserialize_u64(Self)
+        }
+    }
+    impl Visitor<'_> for Unsigned {
+        type Value = Self;
+        fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+            formatter.write_str("an unsigned integer")
+        }
+        fn visit_u64<E>(self, _: u64) -> Result<Self, E> {
+            Ok(self)
+        }
+    }
+    for sent in [(&packed(1)[..], MSGPACK_TYPE), (br#"{"data":1}"#, JSON_TYPE)] {
+        assert!(!is_refused::<Buffered<File<Unsigned>>>(sent));
+        let read = decode::<File<Either<Unsigned, i64>>>(&JsonCodec.strict(), sent.0, sent.1);
+        assert!(matches!(read.unwrap().data, Either::First(Unsigned)));
+    }
 }
 
 #[test]

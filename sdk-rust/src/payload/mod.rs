@@ -31,6 +31,7 @@ mod string_runs;
 mod timestamps;
 mod trials;
 mod utf8_binary;
+mod variant_numbers;
 mod watched;
 
 use std::any::{Any, TypeId, type_name};
@@ -378,12 +379,12 @@ fn read_checked(
     let texts =
         marks.runs.and_then(|runs| string_runs::marked_texts(&(syntax.parse)(payload)?, runs));
     let marks = texts.as_ref().map_or(marks, |texts| marks.with_texts(texts));
-    let (mut outcome, seen) = watched::observe(|| (syntax.read)(payload, marks, read));
+    let (mut outcome, seen) = variant_numbers::observe(|| (syntax.read)(payload, marks, read));
     let mut reading = Reading { payload, syntax, marks, seen, is_strict };
     let rewritten = node_buffers::as_lists(&reading, read)?;
     if let Some(payload) = &rewritten {
         reading.payload = payload;
-        (outcome, reading.seen) = watched::observe(|| reading.repeat(read));
+        (outcome, reading.seen) = variant_numbers::observe(|| reading.repeat(read));
     }
     if outcome.is_err() && !marks.is_retry {
         return read_checked(payload, syntax, marks.for_retry(), is_strict, read).or(outcome);
@@ -391,7 +392,7 @@ fn read_checked(
     let rekeyed = outcome.is_err().then(|| number_keys::as_text(&reading, read)).flatten();
     if let Some(payload) = &rekeyed {
         reading.payload = payload;
-        (outcome, reading.seen) = watched::observe(|| reading.repeat(read));
+        (outcome, reading.seen) = variant_numbers::observe(|| reading.repeat(read));
     }
     outcome?;
     losses::check(&reading, read)?;

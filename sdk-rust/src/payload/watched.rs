@@ -15,6 +15,7 @@ use serde::de::{
 };
 
 use crate::payload::serde_methods::{Name, typed_methods};
+use crate::payload::variant_numbers::is_refused_position;
 
 /// The least number that a `u8` refuses.
 pub(crate) const NOT_A_BYTE: u64 = 256;
@@ -39,6 +40,11 @@ pub(crate) struct Seen {
     /// Whether an enum was given an integer for a variant's name. It outlasts the deserializer that
     /// has refused it, since the one for compact payloads then takes it.
     pub(crate) has_variant_number: bool,
+    /// Whether [`observe_signed`] has given the buffer a signed integer for an unsigned one.
+    pub(crate) has_changed_sign: bool,
+    /// Whether an enum has refused such an integer for a variant.
+    pub(crate) has_refused_position: bool,
+    is_signed: bool,
     buffering: Buffering,
 }
 
@@ -70,6 +76,15 @@ fn note_binary<T>(bytes: &[u8]) {
 
 pub(crate) fn note_variant_number() {
     note(|seen| seen.has_variant_number = true);
+}
+
+/// The signed integer that serde's buffer is to get for one that may be the position of a variant.
+fn as_signed<T>(number: u64) -> Option<i64> {
+    let position = u16::try_from(number).ok().filter(|_| is_buffer::<T>())?;
+    SEEN.with_borrow_mut(|seen| {
+        seen.as_mut().filter(|seen| seen.is_signed)?.has_changed_sign = true;
+        Some(position.into())
+    })
 }
 
 /// A float that is not finite or may be a rounded integer, given to a type that is no float.
@@ -131,7 +146,16 @@ fn note(change: impl FnOnce(&mut Seen)) {
 
 /// Runs a reading, and also returns what [`deserialize`] has seen of it.
 pub(crate) fn observe<T>(reading: impl FnOnce() -> T) -> (T, Seen) {
-    let outer = SEEN.replace(Some(Seen::default()));
+    observe_from(Seen::default(), reading)
+}
+
+/// Like [`observe`], but serde's buffer gets small integers as signed ones.
+pub(crate) fn observe_signed<T>(reading: impl FnOnce() -> T) -> (T, Seen) {
+    observe_from(Seen { is_signed: true, ..Seen::default() }, reading)
+}
+
+fn observe_from<T>(start: Seen, reading: impl FnOnce() -> T) -> (T, Seen) {
+    let outer = SEEN.replace(Some(start));
     let outcome = reading();
     (outcome, SEEN.replace(outer).unwrap_or_default())
 }
@@ -188,6 +212,9 @@ impl<E: Error> Error for Counted<E> {
     fn invalid_type(found: Unexpected<'_>, expected: &dyn Expected) -> Self {
         let is_of_probe = matches!(found, Unexpected::Bytes(bytes @ [_, ..])
             if bytes.iter().all(|byte| *byte == PROBE_BYTE));
+        if is_refused_position(found, expected) {
+            note(|seen| seen.has_refused_position = true);
+        }
         count(E::invalid_type(found, expected), Cause::of(found), is_of_probe)
     }
 
@@ -253,6 +280,17 @@ macro_rules! visit_scalars {
     )*};
 }
 
+macro_rules! visit_positions {
+    ($($method:ident($type:ty))*) => {$(
+        fn $method<E: Error>(self, value: $type) -> Result<V::Value, E> {
+            match as_signed::<V::Value>(value.into()) {
+                Some(signed) => self.visit_i64(signed),
+                None => self.0.$method(value).map_err(|error: Counted<E>| error.0),
+            }
+        }
+    )*};
+}
+
 macro_rules! visit_binary {
     ($($method:ident($type:ty))*) => {$(
         fn $method<E: Error>(self, value: $type) -> Result<V::Value, E> {
@@ -280,10 +318,12 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Watched<V> {
     visit_scalars! {
         visit_none() visit_unit() visit_bool(value: bool) visit_char(value: char)
         visit_i8(value: i8) visit_i16(value: i16) visit_i32(value: i32) visit_i64(value: i64)
-        visit_u8(value: u8) visit_u16(value: u16) visit_u32(value: u32) visit_u64(value: u64)
-        visit_i128(value: i128) visit_u128(value: u128)
+        visit_u16(value: u16) visit_u32(value: u32) visit_i128(value: i128) visit_u128(value: u128)
         visit_str(value: &str) visit_borrowed_str(value: &'de str) visit_string(value: String)
     }
+
+    // The buffer takes no other width for a variant.
+    visit_positions! { visit_u8(u8) visit_u64(u64) }
 
     visit_binary! { visit_bytes(&[u8]) visit_borrowed_bytes(&'de [u8]) visit_byte_buf(Vec<u8>) }
 
@@ -346,6 +386,9 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Watched<A> {
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, Self::Error> {
+        if is_buffer::<S::Value>() {
+            return self.0.next_key_seed(Watched(seed)).map_err(Counted); // It may name a variant.
+        }
         self.0.next_key_seed(seed).map_err(Counted)
     }
 
