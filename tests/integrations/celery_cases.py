@@ -64,6 +64,7 @@ from cronoq.celery._marks import is_key_taken
 from cronoq.celery._messages import read_message, read_request, warn_once
 from cronoq.celery._notices import ignored_settings, repeat_notice
 from cronoq.celery._outages import on_behalf_of
+from cronoq.celery._outbox import AttemptClosed
 from cronoq.celery._prefetch import check_prefetch_allowed, prefetch_of
 from cronoq.celery._preparing import prepare
 from cronoq.celery._repeats import (
@@ -887,6 +888,82 @@ def test_one_redrive_runs_an_at_most_once_task_whose_last_attempt_was_lost(
         ended = replace(ended, attempts=[lost, replace(lost, number=2, was_last=False)])
         with pytest.raises(Permanent, match="attempt 2 was cut off"):
             run_here(other, result, number=3)
+
+
+def charge_with_hook(monkeypatch, outcome, hook=None, **settings):
+    """Returns an app, a waiting task and its runs. The server shows one attempt with `outcome`."""
+    other, runs = other_app(**settings), []
+    hooks = {"on_success": hook} if hook else {}
+
+    @other.task(name="charge", shared=False, at_most_once=True, **hooks)
+    def charge():
+        runs.append(charge.request.id)
+
+    charge.on_failure = lambda *_: runs.append("on_failure")
+    result, detail = charge.apply_async(countdown=3600), Client.detail
+    record = AttemptRecord(
+        number=1,
+        worker="gone",
+        started_at=datetime.now(UTC) - timedelta(minutes=1),
+        ended_at=None,
+        outcome=outcome,
+        message="",
+        was_last=True,
+    )
+
+    def ended(*arguments):
+        found = detail(*arguments)
+        info = replace(found.task, status=TaskStatus.DEAD_LETTERED, attempt=1)
+        return replace(found, task=info, attempts=[record])
+
+    monkeypatch.setattr(Client, "detail", ended)
+    return other, result, runs
+
+
+RETURN_SETTINGS = [
+    {},
+    {"result_backend": "cache+memory://"},
+    {"result_backend": "cache+memory://", "task_ignore_result": True},
+]
+
+
+@pytest.mark.parametrize("outcome", ["lease_expired", "cancelled_by_client", "failed_permanently"])
+@pytest.mark.parametrize("settings", RETURN_SETTINGS)
+def test_no_redrive_repeats_an_at_most_once_task_that_was_cut_off_in_a_hook(
+    monkeypatch, settings, outcome
+):
+    def cut_off(*_):
+        raise AttemptClosed
+
+    other, result, runs = charge_with_hook(monkeypatch, outcome, cut_off, **settings)
+    with pytest.raises(Retryable):
+        run_here(other, result)
+    record_end(other, client, tasks_of(result)[0].id)
+    assert (run_here(other, result, number=2)["state"], runs) == ("SUCCESS", [result.id])
+
+
+def test_no_redrive_repeats_an_at_most_once_task_whose_ignored_result_was_not_reported(monkeypatch):
+    other, result, runs = charge_with_hook(monkeypatch, "lease_expired", **RETURN_SETTINGS[-1])
+    assert [run_here(other, result, number=n)["state"] for n in (1, 2)] == ["SUCCESS"] * 2
+    assert runs == [result.id]
+
+
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+@pytest.mark.parametrize("settings", RETURN_SETTINGS)
+def test_a_redrive_repeats_an_at_most_once_task_that_its_hook_has_failed(monkeypatch, settings):
+    errors = [OSError("down")]
+
+    def raise_once(*_):
+        if errors:
+            raise errors.pop()
+
+    other, result, runs = charge_with_hook(
+        monkeypatch, "failed_permanently", raise_once, **settings
+    )
+    with contextlib.suppress(Permanent):  # Since Celery 5.7, a hook cannot fail its task.
+        run_here(other, result)
+    assert run_here(other, result, number=2)["state"] == "SUCCESS"
+    assert runs.count(result.id) == 1 + runs.count("on_failure")
 
 
 @pytest.mark.filterwarnings("ignore:Exception raised outside body")

@@ -18,7 +18,13 @@ from ._counting import count_members_once
 from ._messages import ID_TAG, read_message, read_request
 from ._publishing import resending
 from ._reminders import is_random
-from ._repeats import has_successor, is_at_most_once, note_last_attempt, stored_state
+from ._repeats import (
+    has_return_note,
+    has_successor,
+    is_at_most_once,
+    note_last_attempt,
+    stored_state,
+)
 from ._revoking import has_receipt, has_revocation, store_revoked
 from ._runner import record_failure
 from ._settling import settle, spare_published_chain
@@ -53,7 +59,7 @@ def record_end(app: Any, client: Client, task_id: int) -> None:
             app.backend.mark_as_failure(celery_id, _error_of(task), state=_state_of(task))
         return
     count_members_once(request.task.backend)
-    if settle(request, task, task.attempt):
+    if settle(request, task, task.attempt) or (task.attempt > 0 and has_return_note(request, task)):
         with resending(since):
             send_body_if_due(request)
         return

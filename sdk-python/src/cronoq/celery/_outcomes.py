@@ -33,7 +33,7 @@ from ._publishing import NONCE_TAG, receipts
 
 _CLAIMED, _CLOSED = "celery.claimed", "celery.closed"
 _COMPLETED, _WITHDRAWN = "celery.completed", "celery.withdrawn"
-_REFUSED = "celery.refused"
+_REFUSED, _RETURNED = "celery.refused", "celery.returned"
 
 
 class Outcome(msgspec.Struct, frozen=True):
@@ -102,6 +102,12 @@ class _InBackend:
 
     def has_sent_callbacks(self) -> bool:
         return bool(read_note(self._backend, f"{self._name}-sent"))
+
+    def note_return(self, *, stands: bool) -> None:
+        write_note(self._backend, f"{self._name}-returned", stands)
+
+    def has_returned(self) -> bool:
+        return bool(read_note(self._backend, f"{self._name}-returned"))
 
     def note_refusal(self, text: str) -> None:
         write_note(self._backend, f"{self._name}-refused", text)
@@ -181,16 +187,27 @@ class _InJournal:
     def has_sent_callbacks(self) -> bool:
         return False
 
+    def note_return(self, *, stands: bool) -> None:
+        """Does not wait out an outage, which would keep the hooks from running."""
+        with contextlib.suppress(TaskEndedError):
+            self._client.signal(self._task_id, f"{_RETURNED}:0", b"1" if stands else b"0")
+
+    def has_returned(self) -> bool:
+        return self._notes(_RETURNED)[-1:] == [b"1"]
+
     def note_refusal(self, text: str) -> None:
         self._add(_REFUSED, 0, text.encode())
 
     def refusal(self) -> str:
+        notes = self._notes(_REFUSED)
+        return (notes[-1] or b"").decode() if notes else ""
+
+    def _notes(self, event: str) -> list[bytes | None]:
         try:
             entries = self._detail().entries
         except PermissionDeniedError, TaskUnknownError, UnsupportedError:
-            return ""  # A note is refused too, and warns.
-        notes = [each.content for each in entries if each.name == f"{_REFUSED}:0"]
-        return (notes[-1] or b"").decode() if notes else ""
+            return []  # A note is refused too, and warns.
+        return [each.content for each in entries if each.name == f"{event}:0"]
 
     def _require_access(self) -> None:
         """Raises `PermissionDeniedError` if the task may be hidden from the token."""

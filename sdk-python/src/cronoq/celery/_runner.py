@@ -44,7 +44,15 @@ from ._outbox import (
 )
 from ._outcomes import outcomes_of
 from ._publishing import is_known_id
-from ._repeats import check_expiry, cut_off_attempt, is_at_most_once, state_reached, stored_state
+from ._repeats import (
+    check_expiry,
+    cut_off_attempt,
+    has_return_note,
+    is_at_most_once,
+    needs_return_note,
+    state_reached,
+    stored_state,
+)
 from ._revoking import is_revoked, record_revoked
 from ._settling import fail_chord_if_lost, settle, spare_published_chain
 from ._unreached import chord_members
@@ -109,6 +117,8 @@ class Runner:
         may_repeat = not is_at_most_once(request.task, self._broker.options.at_most_once)
         if attempt.number > 1 and (end := self._resume(attempt, request, may_repeat=may_repeat)):
             return end
+        if attempt.number > 1 and has_return_note(request, attempt):
+            return {"state": states.SUCCESS, "reason": "the function had already returned"}
         if not may_repeat and (lost := self._unrepeatable_attempt(attempt, request)):
             return self._end_without_repeat(attempt, request, lost)
         if is_revoked(self._app, self._broker.client, request, attempt, waited_s):
@@ -118,7 +128,7 @@ class Runner:
         if attempt.number > 1:
             _drop_sent_callbacks(request, attempt)
         try:
-            traced = self._trace(request, attempt)
+            traced = self._trace(request, attempt, may_repeat=may_repeat)
         except exceptions.Reject as error:
             raise self._rejected(attempt, request, error, may_repeat=may_repeat) from error
         except AttemptClosed:
@@ -130,6 +140,8 @@ class Runner:
                 raise
             if outcome := settle(request, attempt, attempt.number):
                 return {"state": outcome.state, "reason": f"then the task raised {error!r}"}
+            if has_return_note(request, attempt):
+                return {"state": states.SUCCESS, "reason": f"then the task raised {error!r}"}
             task = request.task
             if may_repeat and task.acks_late and task.reject_on_worker_lost and not attempt.is_last:
                 raise Retryable(error_message(error)) from error
@@ -269,7 +281,7 @@ class Runner:
             raise Permanent(NO_BATCHES)
         return request
 
-    def _trace(self, request: Any, attempt: Attempt) -> Any:
+    def _trace(self, request: Any, attempt: Attempt, *, may_repeat: bool) -> Any:
         task = request.task
         fields = {**request.request_dict, "is_eager": False, **(request._payload[2] or {})}
         has_limits = self._set_limits(request, attempt)
@@ -280,7 +292,9 @@ class Runner:
             )
         _wrap_function(task)
         has_callbacks = bool(fields.get("chain") or fields.get("callbacks"))
-        token = OUTBOX.set(outbox := Outbox(request, attempt, has_callbacks=has_callbacks))
+        notes_return = not may_repeat and needs_return_note(request)
+        outbox = Outbox(request, attempt, has_callbacks=has_callbacks, notes_return=notes_return)
+        token = OUTBOX.set(outbox)
         try:
             with _forks.boundary:
                 traced = trace.trace_task(task, request.id, request.args, request.kwargs, fields)
@@ -329,11 +343,14 @@ class Runner:
                 # Key-value backends keep the first success of a run, with its time.
                 if first := cut_off_attempt(self._broker.client, attempt, request=request):
                     began = min(began, first.started_at)
-            if _has_returned(request, began):  # It died in a hook.
+            is_noted = has_return_note(request, attempt)  # The note follows the chord's count.
+            if is_noted or _has_returned(request, began):  # It died in a hook.
                 count_members_once(request.task.backend)
-                count_if_missing(self._broker.client, request, states.SUCCESS)
+                if not is_noted:
+                    count_if_missing(self._broker.client, request, states.SUCCESS)
                 if death.cause == "time_limit":
-                    result = request.task.backend.get_result(request.id)
+                    backend = request.task.backend
+                    result = backend.get_result(request.id) if stores_result(request) else None
                     _call_after_return(request, states.SUCCESS, result)
             elif death.cause == "time_limit":
                 limit, _ = self._limits(request)
