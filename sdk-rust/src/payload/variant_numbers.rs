@@ -11,19 +11,53 @@ use serde::de::{Error as _, Expected, Unexpected};
 
 use crate::payload::watched::{self, Seen};
 
+/// Bounds the readings that look for the integer at fault.
+const READINGS_MAX: usize = 32;
+
+type Observed = (Result<(), String>, Seen);
+
 /// Like [`watched::observe`], and also sets `has_variant_number` for a buffered enum.
-pub(crate) fn observe(
-    mut reading: impl FnMut() -> Result<(), String>,
-) -> (Result<(), String>, Seen) {
-    let (signed_outcome, signed) = watched::observe_signed(&mut reading);
-    if !signed.has_changed_sign {
-        return (signed_outcome, signed);
+pub(crate) fn observe(mut reading: impl FnMut() -> Result<(), String>) -> Observed {
+    let signed = watched::observe_signed(0..usize::MAX, &mut reading);
+    if !signed.1.has_changed_sign {
+        return signed;
     }
+    let real = watched::observe(&mut reading);
+    if real.0.is_err() || !may_hide_variant(&signed) {
+        return real;
+    }
+    let has_variant_number =
+        search(&mut reading, &real.1).unwrap_or_else(|| has_lost_variant(&signed, &real.1));
     let (outcome, mut seen) = watched::observe(reading);
-    // An untagged enum may pass over that variant anyway, for its content or a position too high.
-    let is_diverted = signed_outcome.is_err() || signed.errors.len() > seen.errors.len();
-    seen.has_variant_number |= signed.has_refused_position && is_diverted;
+    seen.has_variant_number |= has_variant_number;
     (outcome, seen)
+}
+
+/// Halves the signed integers down to single ones, since one refusal can hide another: a visitor
+/// may take only unsigned integers. Returns `None` if that needs too many readings.
+fn search(mut reading: impl FnMut() -> Result<(), String>, real: &Seen) -> Option<bool> {
+    let mut ranges = Vec::new();
+    ranges.push(0..real.positions);
+    for _ in 0..READINGS_MAX {
+        let Some(range) = ranges.pop() else { return Some(false) };
+        let signed = watched::observe_signed(range.clone(), &mut reading);
+        if range.len() > 1 && may_hide_variant(&signed) {
+            let middle = range.start.midpoint(range.end);
+            ranges.extend([middle..range.end, range.start..middle]);
+        } else if has_lost_variant(&signed, real) {
+            return Some(true);
+        }
+    }
+    ranges.is_empty().then_some(false)
+}
+
+fn may_hide_variant((outcome, signed): &Observed) -> bool {
+    outcome.is_err() || signed.has_refused_position
+}
+
+/// An untagged enum may pass over a variant anyway, for its content or a position that is too high.
+fn has_lost_variant((outcome, signed): &Observed, real: &Seen) -> bool {
+    signed.has_refused_position && (outcome.is_err() || signed.errors.len() > real.errors.len())
 }
 
 /// Whether this is a derived enum's refusal of a signed integer for a variant.

@@ -7,6 +7,7 @@
 use std::any::type_name;
 use std::cell::RefCell;
 use std::fmt;
+use std::ops::Range;
 use std::panic::Location;
 
 use serde::de::{
@@ -40,11 +41,14 @@ pub(crate) struct Seen {
     /// Whether an enum was given an integer for a variant's name. It outlasts the deserializer that
     /// has refused it, since the one for compact payloads then takes it.
     pub(crate) has_variant_number: bool,
-    /// Whether [`observe_signed`] has given the buffer a signed integer for an unsigned one.
+    /// How many buffered integers may be the position of a variant.
+    pub(crate) positions: usize,
+    /// Whether any deserializer has given the buffer a signed integer for one of them.
     pub(crate) has_changed_sign: bool,
-    /// Whether an enum has refused such an integer for a variant.
+    /// Whether an enum has refused a signed integer for a variant.
     pub(crate) has_refused_position: bool,
-    is_signed: bool,
+    /// Which of those integers the buffer gets as signed ones, by their order.
+    signed: Range<usize>,
     buffering: Buffering,
 }
 
@@ -82,8 +86,11 @@ pub(crate) fn note_variant_number() {
 fn as_signed<T>(number: u64) -> Option<i64> {
     let position = u16::try_from(number).ok().filter(|_| is_buffer::<T>())?;
     SEEN.with_borrow_mut(|seen| {
-        seen.as_mut().filter(|seen| seen.is_signed)?.has_changed_sign = true;
-        Some(position.into())
+        let seen = seen.as_mut()?;
+        let is_signed = seen.signed.contains(&seen.positions);
+        seen.positions += 1;
+        seen.has_changed_sign |= is_signed;
+        is_signed.then_some(position.into())
     })
 }
 
@@ -149,9 +156,9 @@ pub(crate) fn observe<T>(reading: impl FnOnce() -> T) -> (T, Seen) {
     observe_from(Seen::default(), reading)
 }
 
-/// Like [`observe`], but serde's buffer gets small integers as signed ones.
-pub(crate) fn observe_signed<T>(reading: impl FnOnce() -> T) -> (T, Seen) {
-    observe_from(Seen { is_signed: true, ..Seen::default() }, reading)
+/// Like [`observe`], but serde's buffer gets a range of its small integers as signed ones.
+pub(crate) fn observe_signed<T>(signed: Range<usize>, reading: impl FnOnce() -> T) -> (T, Seen) {
+    observe_from(Seen { signed, ..Seen::default() }, reading)
 }
 
 fn observe_from<T>(start: Seen, reading: impl FnOnce() -> T) -> (T, Seen) {
@@ -168,6 +175,7 @@ pub(crate) fn deserialize<T: DeserializeOwned>(
         // A format may try several deserializers, and only the last one counts.
         seen.errors.clear();
         seen.extremes.clear();
+        seen.positions = 0;
         seen.has_utf8_binary = false;
     });
     T::deserialize(Watched(source)).map_err(|error| error.0)
