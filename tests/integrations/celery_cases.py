@@ -15,6 +15,7 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta, timezone
 from types import SimpleNamespace
+from unittest.mock import Mock
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -31,7 +32,7 @@ from celery.utils import sysinfo
 from celery.worker import state
 from kombu import Exchange, Queue, binding, serialization
 from kombu.common import Broadcast
-from kombu.exceptions import ContentDisallowed, OperationalError
+from kombu.exceptions import ContentDisallowed, EncodeError, OperationalError
 from msgspec.structs import replace
 from proj import tasks
 from proj.celery import app
@@ -52,7 +53,7 @@ from cronoq import (
     Worker,
 )
 from cronoq.blocking import Client
-from cronoq.celery import CeleryWorkers, _revoking
+from cronoq.celery import CeleryWorkers, _limits, _outcomes, _revoking, _runner
 from cronoq.celery._broker import read_broker
 from cronoq.celery._chords import count_if_missing, send_body_if_due
 from cronoq.celery._counting import _is_first_run, count_members_once
@@ -81,7 +82,7 @@ from cronoq.errors import CronoqError, PermissionDeniedError, UnsupportedError
 from cronoq.operations import Gathered
 from cronoq.steps._lease import Stop
 from cronoq.views import AttemptRecord
-from cronoq.worker import Interrupted, RunOptions
+from cronoq.worker import ChildDeath, Interrupted, RunOptions
 
 client = Client(os.environ["CRONOQ_URL"].removeprefix("cronoq://"))
 
@@ -423,13 +424,17 @@ def test_an_eta_before_1970_means_now():
     assert result.get(timeout=120) == 3
 
 
-def run_here(other, result, number=1):
-    """Runs a task that waits for its countdown, so that no worker takes it."""
+def attempt_of(result, number=1):
     task = tasks_of(result)[0]
     attempt = SimpleNamespace(task_id=task.id, key=task.key, number=number, is_cancelled=False)
     attempt.payload, attempt.tags = client.detail(task).spec.payload, task.tags
     attempt.pool = task.pool
-    with on_behalf_of(attempt):
+    return attempt
+
+
+def run_here(other, result, number=1):
+    """Runs a task that waits for its countdown, so that no worker takes it."""
+    with on_behalf_of(attempt := attempt_of(result, number)):
         return Runner(other, "celery@test").run(attempt)
 
 
@@ -938,8 +943,23 @@ def test_no_redrive_repeats_an_at_most_once_task_that_was_cut_off_in_a_hook(
     other, result, runs = charge_with_hook(monkeypatch, outcome, cut_off, **settings)
     with pytest.raises(Retryable):
         run_here(other, result)
-    record_end(other, client, tasks_of(result)[0].id)
+    if outcome == "failed_permanently":
+        death = ChildDeath("time_limit", "", is_final=True)
+        Runner(other, "celery@test").record_death(attempt_of(result), death, age_s=60)
+    else:
+        record_end(other, client, tasks_of(result)[0].id)
+    assert not settings or result.state in ("PENDING", "SUCCESS")
     assert (run_here(other, result, number=2)["state"], runs) == ("SUCCESS", [result.id])
+
+
+def test_the_note_of_a_return_is_written_outside_the_time_limits(monkeypatch):
+    limits, at_write = [], []
+    monkeypatch.setattr(_limits, "set_time_limits", lambda _, **new: limits.append(new) or True)
+    monkeypatch.setattr(_runner, "set_time_limits", lambda _: None)
+    monkeypatch.setattr(_outcomes, "write_note", lambda *_: at_write.append(limits[-1]["hard"]))
+    other, result, _ = charge_with_hook(monkeypatch, "", task_time_limit=8, **RETURN_SETTINGS[-1])
+    run_here(other, result)
+    assert (at_write, limits[-1]["hard"]) == ([None], 8)
 
 
 def test_no_redrive_repeats_an_at_most_once_task_whose_ignored_result_was_not_reported(monkeypatch):
@@ -950,7 +970,9 @@ def test_no_redrive_repeats_an_at_most_once_task_whose_ignored_result_was_not_re
 
 @pytest.mark.filterwarnings("ignore:Exception raised outside body")
 @pytest.mark.parametrize("settings", RETURN_SETTINGS)
-def test_a_redrive_repeats_an_at_most_once_task_that_its_hook_has_failed(monkeypatch, settings):
+def test_one_redrive_does_not_repeat_an_at_most_once_task_whose_hook_has_raised(
+    monkeypatch, settings
+):
     errors = [OSError("down")]
 
     def raise_once(*_):
@@ -960,10 +982,57 @@ def test_a_redrive_repeats_an_at_most_once_task_that_its_hook_has_failed(monkeyp
     other, result, runs = charge_with_hook(
         monkeypatch, "failed_permanently", raise_once, **settings
     )
-    with contextlib.suppress(Permanent):  # Since Celery 5.7, a hook cannot fail its task.
-        run_here(other, result)
-    assert run_here(other, result, number=2)["state"] == "SUCCESS"
-    assert runs.count(result.id) == 1 + runs.count("on_failure")
+    with contextlib.suppress(Permanent):
+        assert run_here(other, result)["state"] == "SUCCESS"
+        return  # Since Celery 5.7, a hook cannot fail its task.
+    with pytest.raises(Permanent, match="after the function had returned"):
+        run_here(other, result, number=2)
+    assert (run_here(other, result, number=3)["state"], runs.count(result.id)) == ("SUCCESS", 2)
+
+
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+@pytest.mark.parametrize("error", [EncodeError("no JSON"), OSError("down")])
+def test_an_at_most_once_task_whose_result_was_not_stored_needs_two_redrives(monkeypatch, error):
+    other, result, runs = charge_with_hook(monkeypatch, "failed_permanently", **RETURN_SETTINGS[1])
+    with monkeypatch.context() as broken:
+        broken.setattr(type(other.backend), "mark_as_done", Mock(side_effect=error))
+        with pytest.raises(Permanent):
+            run_here(other, result)
+    with pytest.raises(Permanent, match="attempt 1 failed after the function had returned"):
+        run_here(other, result, number=2)
+    assert runs.count(result.id) == 1
+    assert (run_here(other, result, number=3)["state"], runs.count(result.id)) == ("SUCCESS", 2)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "kept_s", "is_refused"),
+    [
+        ("cancelled_by_client", 30, True),
+        ("cancelled_by_client", 3600, False),
+        ("cancelled_by_client", None, False),
+        ("failed_permanently", 30, False),
+    ],
+)
+def test_a_redrive_is_refused_once_the_result_of_a_stopped_attempt_may_have_expired(
+    monkeypatch, outcome, kept_s, is_refused
+):
+    settings = RETURN_SETTINGS[1] | {"result_expires": kept_s}
+    other, result, runs = charge_with_hook(monkeypatch, outcome, **settings)
+    with pytest.raises(Permanent, match="expired") if is_refused else contextlib.nullcontext():
+        run_here(other, result, number=2)
+    assert len(runs) == (not is_refused)
+
+
+def test_a_cancel_reaches_the_links_of_a_chain_whose_head_ignores_its_result():
+    other, _, _ = app_with_errback()
+    other.task(name="quiet", shared=False, ignore_result=True)(_publish_and_exit)
+    steps = [other.signature(name, countdown=3600) for name in ("quiet", "quiet", "x")]
+    result = chain(*steps, app=other)()
+    (task,) = tasks_of(result.parent.parent)
+    client.cancel(task.id)
+    record_end(other, client, task.id)
+    states = [other.backend.get_state(each.id) for each in (result.parent, result)]
+    assert states == ["PENDING", "REVOKED"]
 
 
 @pytest.mark.filterwarnings("ignore:Exception raised outside body")

@@ -19,12 +19,12 @@ from ._messages import ID_TAG, read_message, read_request
 from ._publishing import resending
 from ._reminders import is_random
 from ._repeats import (
-    has_return_note,
     has_successor,
     is_at_most_once,
     note_last_attempt,
     stored_state,
 )
+from ._returns import has_return_note
 from ._revoking import has_receipt, has_revocation, store_revoked
 from ._runner import record_failure
 from ._settling import settle, spare_published_chain

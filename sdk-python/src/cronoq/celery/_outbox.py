@@ -35,14 +35,13 @@ from ._outages import OUTAGES
 from ._outcomes import Outcome, Outcomes, outcomes_of
 from ._publishing import operational_errors, receipts, submit
 from ._refusals import forget_refused, keep_refused, may_keep_locks, with_skipped
+from ._returns import Return
 
 logger = SafeLogger("cronoq.celery")
 
 OUTBOX = ContextVar["Outbox | None"]("cronoq.celery.outbox", default=None)
 _HELD = ContextVar[tuple[Any, list[Publish]] | None]("cronoq.celery.held", default=None)
 _NOT_STORED = "cannot store what follows %s, which may be lost or repeated if it is cut off now: %r"
-_NOT_NOTED = "cannot note that %s has returned, so a redrive may repeat it if it is cut off now: %r"
-_NOT_UPDATED = "cannot update the outcome of %s: %r"
 _NOT_PUBLISHED = (
     "the repeat of %s published none of its callbacks or chain to this server: if their "
     "`apply_async` takes a lock, an earlier attempt may have left it; release it and publish them"
@@ -119,25 +118,30 @@ class Outbox:
         "_attempt",
         "_callbacks",
         "_claimed",
-        "_has_noted_return",
         "_has_sent_callbacks",
         "_is_stored",
-        "_notes_return",
         "_request",
+        "_return",
     )
 
     def __init__(
-        self, request: Any, attempt: Attempt, *, has_callbacks: bool, notes_return: bool = False
+        self,
+        request: Any,
+        attempt: Attempt,
+        *,
+        has_callbacks: bool,
+        returned: Return | None = None,
     ) -> None:
-        """`has_callbacks` includes a chain."""
-        self._request, self._attempt, self._notes_return = request, attempt, notes_return
+        """`has_callbacks` includes a chain. Only an at-most-once task has `returned`."""
+        self._request, self._attempt = request, attempt
+        self._return = returned
         self._claimed: Outcome | None = None
-        self._has_noted_return = self._has_sent_callbacks = self._is_stored = False
+        self._has_sent_callbacks = self._is_stored = False
         self._callbacks: list[Publish] | None = [] if has_callbacks else None
         task = request.task
         if "replace" not in vars(task):
             task.replace = functools.partial(_replace, task)
-        if (has_callbacks or notes_return) and "mark_as_done" not in vars(task.backend):
+        if (has_callbacks or returned) and "mark_as_done" not in vars(task.backend):
             task.backend.mark_as_done = functools.partial(_mark_as_done, task.backend)
 
     def is_of(self, context: Any) -> bool:
@@ -189,6 +193,8 @@ class Outbox:
 
     def precede_callbacks(self) -> None:
         """Follows the function's return."""
+        if self._return:
+            self._return.has_happened = True
         if self._callbacks is not None:
             self.require_open()
 
@@ -216,15 +222,11 @@ class Outbox:
         elif self._attempt.number > 1:
             logger.warning(_NOT_PUBLISHED, self._request.id)
 
-    def note_return(self) -> None:
-        """Follows the storing of the result, and precedes the hooks. An outcome says as much."""
-        if not self._notes_return or self._is_stored or not _has_returned():
-            return
-        self._has_noted_return = True
-        try:
-            outcomes_of(self._request, self._attempt).note_return(stands=True)
-        except Exception as error:  # noqa: BLE001 - it would fail a task that has succeeded
-            logger.warning(_NOT_NOTED, self._request.id, error)
+    def follow_result(self) -> None:
+        """Follows the storing of the result and a chord's count, and precedes the hooks."""
+        # A stored outcome says as much.
+        if self._return and not self._is_stored and _has_returned():
+            self._return.note()
 
     def with_skipped(self, messages: list[Publish], replacement: Any = None) -> list[Publish]:
         """Adds those of an earlier attempt that were refused, and that this one has skipped."""
@@ -286,11 +288,6 @@ class Outbox:
                 if not has_failed:  # Celery has skipped a duplicate, and would requeue it.
                     raise exceptions.Reject(error, requeue=True) from error
                 logger.exception("cannot publish what follows %s", self._request.id)
-        if has_failed and self._has_noted_return:  # A hook has raised, and the errbacks have run.
-            try:
-                outcomes_of(self._request, self._attempt).note_return(stands=False)
-            except Exception as error:  # noqa: BLE001 - it would hide the hook's error
-                logger.warning(_NOT_UPDATED, self._request.id, error)
         outcome, self._claimed = self._claimed, None
         if outcome is not None:
             outcomes = outcomes_of(self._request, self._attempt)
@@ -302,7 +299,7 @@ class Outbox:
                 else:
                     outcomes.withdraw(outcome)
             except Exception as error:  # noqa: BLE001 - it would repeat a task that has ended
-                logger.warning(_NOT_UPDATED, self._request.id, error)
+                logger.warning("cannot update the outcome of %s: %r", self._request.id, error)
 
 
 def _keep_for_redrive(outcomes: Outcomes, outcome: Outcome) -> None:
@@ -359,7 +356,7 @@ def _mark_as_done(
     except OperationalError as error:
         raise CallbackRefusedError(str(error)) from error
     value = mark()
-    outbox.note_return()
+    outbox.follow_result()
     return value
 
 

@@ -34,6 +34,8 @@ from ._publishing import NONCE_TAG, receipts
 _CLAIMED, _CLOSED = "celery.claimed", "celery.closed"
 _COMPLETED, _WITHDRAWN = "celery.completed", "celery.withdrawn"
 _REFUSED, _RETURNED = "celery.refused", "celery.returned"
+_FAILED_LATE = "celery.failed-after-return"
+_NOTE_DEADLINE_S = 1.0
 
 
 class Outcome(msgspec.Struct, frozen=True):
@@ -50,10 +52,16 @@ def outcomes_of(request: Any, task: Attempt | TaskInfo) -> Outcomes:
     """Returns where a task's outcomes are kept."""
     task_id = task.id if isinstance(task, TaskInfo) else task.task_id
     if isinstance(backend := request.task.backend, DisabledBackend):
-        return _InJournal(broker_of(request.app).client, task_id, task)
+        return journal_of(request, task)
     # A Celery id may be used again, and so may the task ids of a server without a store.
     name = uuid.uuid5(uuid.NAMESPACE_OID, f"{task_id}/{task.key}/{task.tags.get(NONCE_TAG)}")
     return _InBackend(backend, f"outcome-{name}")
+
+
+def journal_of(request: Any, task: Attempt | TaskInfo) -> _InJournal:
+    """Returns the place that lasts as long as the task, whereas a backend's results expire."""
+    task_id = task.id if isinstance(task, TaskInfo) else task.task_id
+    return _InJournal(broker_of(request.app).client, task_id, task)
 
 
 class _InBackend:
@@ -188,12 +196,17 @@ class _InJournal:
         return False
 
     def note_return(self, *, stands: bool) -> None:
-        """Does not wait out an outage, which would keep the hooks from running."""
-        with contextlib.suppress(TaskEndedError):
-            self._client.signal(self._task_id, f"{_RETURNED}:0", b"1" if stands else b"0")
+        self._add_in_passing(_RETURNED, b"1" if stands else b"0")
 
     def has_returned(self) -> bool:
         return self._notes(_RETURNED)[-1:] == [b"1"]
+
+    def note_late_failure(self, attempt: int) -> None:
+        with contextlib.suppress(TaskEndedError):  # A cancel has ended it, and not the failure.
+            self._add_in_passing(_FAILED_LATE, b"%d" % attempt)
+
+    def has_failed_late(self, attempt: int) -> bool:
+        return b"%d" % attempt in self._notes(_FAILED_LATE)
 
     def note_refusal(self, text: str) -> None:
         self._add(_REFUSED, 0, text.encode())
@@ -220,6 +233,10 @@ class _InJournal:
 
     def _add(self, event: str, number: int, content: bytes = b"") -> None:
         while_leased(lambda: self._client.signal(self._task_id, f"{event}:{number}", content))
+
+    def _add_in_passing(self, event: str, content: bytes) -> None:
+        """Does not wait out an outage, since the hooks or the report are next."""
+        self._client.signal(self._task_id, f"{event}:0", content, call_deadline=_NOTE_DEADLINE_S)
 
     def _detail(self) -> TaskDetail:
         return while_leased(lambda: self._client.detail(self._task_id))

@@ -11,24 +11,22 @@ import uuid
 from datetime import UTC, datetime
 from typing import Any
 
-from celery import Task, signals, states
+from celery import states
 from celery.backends.base import DisabledBackend
 
-from cronoq import Attempt, TaskFilter, TaskInfo, TaskStatus
+from cronoq import Attempt, TaskFilter, TaskStatus
 from cronoq.blocking import Client
 from cronoq.errors import PermissionDeniedError, TaskUnknownError
 from cronoq.views import AttemptRecord
 
-from ._broker import broker_of
 from ._messages import ID_TAG, REVOKED_EXPIRES
 from ._notes import is_django_database
 from ._outages import while_leased
-from ._outbox import stores_result
-from ._outcomes import outcomes_of
 
 # These end a task, so only an operator's redrive can follow them.
 _FINAL_OUTCOMES = ("failed_permanently", "cancelled_by_worker", "cancelled_by_client")
 _NEVER_BEGUN = "refused_too_often"
+_NOT_STOPPED = ("failed_permanently", "cancelled_by_worker", "snoozed", _NEVER_BEGUN)
 _SQLALCHEMY = "celery.backends.database"  # Importing it needs an optional package.
 _LIVE = tuple(status for status in TaskStatus if not status.is_terminal)
 
@@ -37,28 +35,6 @@ def is_at_most_once(task: Any, option: bool | None) -> bool:
     """A task's attribute `at_most_once` goes before the transport option of that name."""
     own = getattr(task, "at_most_once", None)
     return bool(option and not task.acks_late) if own is None else bool(own)
-
-
-def needs_return_note(request: Any) -> bool:
-    """Whether an at-most-once task is worth a write that says that its function has returned.
-
-    A stored result says so to the next attempt, unless a time limit or a cancel ends the task in a
-    hook. Without a backend the note goes to the server, which gets the report next, but for hooks.
-    """
-    task = request.task
-    has_hooks = signals.task_success.has_listeners(task) or any(
-        getattr(getattr(task, name), "__func__", None) is not getattr(Task, name)
-        for name in ("on_success", "after_return")
-    )
-    if isinstance(task.backend, DisabledBackend):
-        return has_hooks or signals.task_postrun.has_listeners(task)
-    return has_hooks or not stores_result(request)
-
-
-def has_return_note(request: Any, task: Attempt | TaskInfo) -> bool:
-    """Whether an attempt of an at-most-once task has noted that its function has returned."""
-    option = broker_of(request.app).options.at_most_once
-    return is_at_most_once(request.task, option) and outcomes_of(request, task).has_returned()
 
 
 def _last_attempt_id(request: Any, task_id: int, number: int) -> str:
@@ -105,6 +81,19 @@ def cut_off_attempt(
         elif first is None and record.outcome != _NEVER_BEGUN:
             first = record
     return first
+
+
+def first_stopped_attempt(client: Client, attempt: Attempt) -> AttemptRecord | None:
+    """Returns the first attempt that `is_stopped`, even before a redrive."""
+    if attempt.number == 1:
+        return None
+    records = while_leased(lambda: client.detail(attempt.task_id)).attempts
+    return next(filter(is_stopped, records), None)
+
+
+def is_stopped(record: AttemptRecord) -> bool:
+    """Whether an attempt began, and did not end itself."""
+    return record.outcome not in _NOT_STOPPED
 
 
 def check_expiry(client: Client, attempt: Attempt, request: Any) -> bool:

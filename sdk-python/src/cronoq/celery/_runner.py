@@ -31,7 +31,8 @@ from ._chords import (
     send_body_if_uncounted,
 )
 from ._counting import count_members_once
-from ._messages import read_message, read_request, warn_once
+from ._limits import TimeLimits
+from ._messages import read_message, read_request
 from ._notices import NO_BATCHES, takes_batches
 from ._outages import OUTAGES, while_leased
 from ._outbox import (
@@ -42,17 +43,17 @@ from ._outbox import (
     ignores_result,
     stores_result,
 )
-from ._outcomes import outcomes_of
+from ._outcomes import journal_of, outcomes_of
 from ._publishing import is_known_id
 from ._repeats import (
     check_expiry,
     cut_off_attempt,
-    has_return_note,
+    first_stopped_attempt,
     is_at_most_once,
-    needs_return_note,
     state_reached,
     stored_state,
 )
+from ._returns import Return, has_return_note, note_return_before_death, refusal_of_redrive
 from ._revoking import is_revoked, record_revoked
 from ._settling import fail_chord_if_lost, settle, spare_published_chain
 from ._unreached import chord_members
@@ -117,10 +118,8 @@ class Runner:
         may_repeat = not is_at_most_once(request.task, self._broker.options.at_most_once)
         if attempt.number > 1 and (end := self._resume(attempt, request, may_repeat=may_repeat)):
             return end
-        if attempt.number > 1 and has_return_note(request, attempt):
-            return {"state": states.SUCCESS, "reason": "the function had already returned"}
-        if not may_repeat and (lost := self._unrepeatable_attempt(attempt, request)):
-            return self._end_without_repeat(attempt, request, lost)
+        if attempt.number > 1 and not may_repeat and (end := self._avoid_repeat(attempt, request)):
+            return end
         if is_revoked(self._app, self._broker.client, request, attempt, waited_s):
             raise self._discard(attempt, request, "revoked")
         if check_expiry(self._broker.client, attempt, request):
@@ -225,12 +224,23 @@ class Runner:
         if attempt.number > 1:
             spare_published_chain(self._broker.client, request, attempt.task_id)
 
+    def _avoid_repeat(self, attempt: Attempt, request: Any) -> dict[str, str] | None:
+        """Ends an at-most-once task whose function must not run now."""
+        if has_return_note(request, attempt) or journal_of(request, attempt).has_returned():
+            return {"state": states.SUCCESS, "reason": "the function had already returned"}
+        if lost := self._unrepeatable_attempt(attempt, request):
+            return self._end_without_repeat(attempt, request, lost)
+        if refusal := refusal_of_redrive(self._broker.client, request, attempt):
+            raise Permanent(refusal)
+        return None
+
     def _unrepeatable_attempt(self, attempt: Attempt, request: Any) -> AttemptRecord | None:
         """Returns the lost attempt because of which an at-most-once task must not run now."""
         client = self._broker.client
         first = cut_off_attempt(client, attempt, or_last=True, request=request)
-        if first is None:
-            return None
+        if first is None:  # The function may have returned despite a cancel or a recorded loss.
+            first = first_stopped_attempt(client, attempt)
+            return first if first and _has_returned(request, first.started_at) else None
         state = state_reached(client, attempt, request, first.started_at) or counted_state(request)
         if state in (states.SUCCESS, states.RETRY):  # Not even a redrive repeats that.
             return first
@@ -284,7 +294,7 @@ class Runner:
     def _trace(self, request: Any, attempt: Attempt, *, may_repeat: bool) -> Any:
         task = request.task
         fields = {**request.request_dict, "is_eager": False, **(request._payload[2] or {})}
-        has_limits = self._set_limits(request, attempt)
+        limits = self._set_limits(request, attempt)
         _let_snooze_pass(task)
         if task.__trace__ is None:
             task.__trace__ = trace.build_tracer(
@@ -292,8 +302,10 @@ class Runner:
             )
         _wrap_function(task)
         has_callbacks = bool(fields.get("chain") or fields.get("callbacks"))
-        notes_return = not may_repeat and needs_return_note(request)
-        outbox = Outbox(request, attempt, has_callbacks=has_callbacks, notes_return=notes_return)
+        returned = None
+        if not may_repeat:
+            returned = Return(request, attempt, limits, stores_result=stores_result(request))
+        outbox = Outbox(request, attempt, has_callbacks=has_callbacks, returned=returned)
         token = OUTBOX.set(outbox)
         try:
             with _forks.boundary:
@@ -303,12 +315,17 @@ class Runner:
             raise
         except BaseException:
             outbox.drop_callbacks()
+            if returned:
+                returned.note_interruption()
             raise
         finally:
             OUTBOX.reset(token)
-            if has_limits:
+            if limits:
                 set_time_limits(attempt)
-        outbox.finish(has_failed=traced.info is not None and not _is_handed_on(traced.info))
+        has_failed = traced.info is not None and not _is_handed_on(traced.info)
+        if returned and has_failed:
+            returned.note_failure()
+        outbox.finish(has_failed=has_failed)
         return traced
 
     def _limits(self, request: Any) -> tuple[float | None, float | None]:
@@ -320,14 +337,10 @@ class Runner:
             soft or (self._soft_time_limit if own_soft is None else own_soft) or None,
         )
 
-    def _set_limits(self, request: Any, attempt: Attempt) -> bool:
-        """Returns whether the task has a time limit."""
+    def _set_limits(self, request: Any, attempt: Attempt) -> TimeLimits | None:
+        """Returns None if the task has no time limit."""
         hard, soft = self._limits(request)
-        if (hard or soft) and not set_time_limits(
-            attempt, soft=soft, hard=hard, soft_error=exceptions.SoftTimeLimitExceeded
-        ):
-            warn_once("time limits are not enforced without --processes")
-        return bool(hard or soft)
+        return TimeLimits(attempt, hard, soft) if hard or soft else None
 
     def record_death(self, attempt: Attempt, death: ChildDeath, age_s: float = 0.0) -> None:
         """Tells the result backend, chords and errbacks that a task has died with its child."""
@@ -348,6 +361,8 @@ class Runner:
                 count_members_once(request.task.backend)
                 if not is_noted:
                     count_if_missing(self._broker.client, request, states.SUCCESS)
+                if is_at_most_once(request.task, self._broker.options.at_most_once):
+                    note_return_before_death(request, attempt)
                 if death.cause == "time_limit":
                     backend = request.task.backend
                     result = backend.get_result(request.id) if stores_result(request) else None

@@ -63,19 +63,29 @@ def _mark_as_failure(
     mark = functools.partial(type(backend).mark_as_failure, backend, task_id, exc, *rest, **options)
     request: Any = options.get("request")
     links, state = getattr(request, "chain", None) or (), options.get("state", states.FAILURE)
-    if state not in states.PROPAGATE_STATES or not any(each.get("subtask_type") for each in links):
+    is_stored = options.get("store_result", True)
+    # Celery ends plain links itself, unless the result of the task before them is ignored.
+    tasks = _unreached(backend, links) if state in states.PROPAGATE_STATES else []
+    awaited = [task for task in tasks if is_stored or not _ignores_result(backend.app, task)]
+    has_groups = any(each.get("subtask_type") for each in links)
+    if state not in states.PROPAGATE_STATES or not (has_groups or (awaited and not is_stored)):
         mark()
         return
     alone = copy.copy(request)
     alone.chain = None  # Celery would count a whole group as one more member.
     mark(request=alone, call_errbacks=False)
-    tasks, traceback = _unreached(backend, links), rest[0] if rest else options.get("traceback")
-    if options.get("store_result", True):
-        for task in tasks:
-            backend.store_result(task.id, exc, state, traceback=traceback, request=task)
+    traceback = rest[0] if rest else options.get("traceback")
+    for task in awaited:
+        backend.store_result(task.id, exc, state, traceback=traceback, request=task)
     _count(backend, tasks, state, exc)
     if options.get("call_errbacks", True) and request.errbacks:
         backend._call_task_errbacks(request, exc, traceback)
+
+
+def _ignores_result(app: Any, link: Any) -> bool:
+    """A task that this process does not know follows the app's setting."""
+    task = app.tasks.get(link.task)
+    return bool(link.ignore_result or (task.ignore_result if task else app.conf.task_ignore_result))
 
 
 def _chord_error_from_stack(backend: Any, callback: Any, exc: Exception | None = None) -> Any:
