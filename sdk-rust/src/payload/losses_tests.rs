@@ -107,6 +107,12 @@ fn an_integer_for_a_buffered_variant_is_a_loss() {
 
 #[test]
 fn a_visitor_of_unsigned_integers_neither_hides_nor_causes_a_loss() {
+    #[derive(Deserialize)]
+    #[serde(tag = "data")]
+    enum Tagged {
+        Open,
+    }
+    type Record = Either<Tagged, File<u8>>;
     struct Unsigned;
     impl<'de> Deserialize<'de> for Unsigned {
         fn deserialize<D: Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
@@ -127,12 +133,6 @@ fn a_visitor_of_unsigned_integers_neither_hides_nor_causes_a_loss() {
         let read = decode::<File<Either<Unsigned, i64>>>(&JsonCodec.strict(), sent.0, sent.1);
         assert!(matches!(read.unwrap().data, Either::First(Unsigned)));
     }
-    #[derive(Deserialize)]
-    #[serde(tag = "data")]
-    enum Tagged {
-        Open,
-    }
-    type Record = Either<Tagged, File<u8>>;
     let is_lost = |sent: &str| {
         let sent = format!(r#"{{"data":{sent}}}"#);
         is_refused::<Buffered<File<(Record, Unsigned, Record)>>>((sent.as_bytes(), JSON_TYPE))

@@ -22,6 +22,7 @@ mod named_bytes;
 mod node_buffers;
 mod number_keys;
 mod offsets;
+mod positions;
 mod raw_bytes;
 pub(crate) mod read_typed;
 mod reader;

@@ -5,10 +5,6 @@
 //! number takes all the same. So a payload is first read with signed integers in the buffer. For
 //! `{"type": 1}` in a flattened struct that reading fails, and the real one, which follows, does not.
 
-use serde::Deserialize;
-use serde::de::value::{Error as PlainError, I64Deserializer};
-use serde::de::{Error as _, Expected, Unexpected};
-
 use crate::payload::watched::{self, Seen};
 
 /// Bounds the readings that look for the integer at fault.
@@ -19,7 +15,7 @@ type Observed = (Result<(), String>, Seen);
 /// Like [`watched::observe`], and also sets `has_variant_number` for a buffered enum.
 pub(crate) fn observe(mut reading: impl FnMut() -> Result<(), String>) -> Observed {
     let signed = watched::observe_signed(0..usize::MAX, &mut reading);
-    if !signed.1.has_changed_sign {
+    if !signed.1.positions.has_changed_sign {
         return signed;
     }
     let real = watched::observe(&mut reading);
@@ -37,7 +33,7 @@ pub(crate) fn observe(mut reading: impl FnMut() -> Result<(), String>) -> Observ
 /// may take only unsigned integers. Returns `None` if that needs too many readings.
 fn search(mut reading: impl FnMut() -> Result<(), String>, real: &Seen) -> Option<bool> {
     let mut ranges = Vec::new();
-    ranges.push(0..real.positions);
+    ranges.push(0..real.positions.count);
     for _ in 0..READINGS_MAX {
         let Some(range) = ranges.pop() else { return Some(false) };
         let signed = watched::observe_signed(range.clone(), &mut reading);
@@ -52,22 +48,10 @@ fn search(mut reading: impl FnMut() -> Result<(), String>, real: &Seen) -> Optio
 }
 
 fn may_hide_variant((outcome, signed): &Observed) -> bool {
-    outcome.is_err() || signed.has_refused_position
+    outcome.is_err() || signed.positions.has_refusal
 }
 
 /// An untagged enum may pass over a variant anyway, for its content or a position that is too high.
 fn has_lost_variant((outcome, signed): &Observed, real: &Seen) -> bool {
-    signed.has_refused_position && (outcome.is_err() || signed.errors.len() > real.errors.len())
-}
-
-/// Whether this is a derived enum's refusal of a signed integer for a variant.
-pub(crate) fn is_refused_position(found: Unexpected<'_>, expected: &dyn Expected) -> bool {
-    #[derive(Deserialize)]
-    #[serde(variant_identifier)]
-    enum Sample {
-        Only,
-    }
-    let Unexpected::Signed(number @ 0..) = found else { return false };
-    let sample = Sample::deserialize(I64Deserializer::<PlainError>::new(number));
-    sample.is_err_and(|error| error == PlainError::invalid_type(found, expected))
+    signed.positions.has_refusal && (outcome.is_err() || signed.errors.len() > real.errors.len())
 }

@@ -15,8 +15,8 @@ use serde::de::{
     SeqAccess, Unexpected, VariantAccess, Visitor,
 };
 
+use crate::payload::positions::{Positions, is_refused_position};
 use crate::payload::serde_methods::{Name, typed_methods};
-use crate::payload::variant_numbers::is_refused_position;
 
 /// The least number that a `u8` refuses.
 pub(crate) const NOT_A_BYTE: u64 = 256;
@@ -41,14 +41,7 @@ pub(crate) struct Seen {
     /// Whether an enum was given an integer for a variant's name. It outlasts the deserializer that
     /// has refused it, since the one for compact payloads then takes it.
     pub(crate) has_variant_number: bool,
-    /// How many buffered integers may be the position of a variant.
-    pub(crate) positions: usize,
-    /// Whether any deserializer has given the buffer a signed integer for one of them.
-    pub(crate) has_changed_sign: bool,
-    /// Whether an enum has refused a signed integer for a variant.
-    pub(crate) has_refused_position: bool,
-    /// Which of those integers the buffer gets as signed ones, by their order.
-    signed: Range<usize>,
+    pub(crate) positions: Positions,
     buffering: Buffering,
 }
 
@@ -85,13 +78,7 @@ pub(crate) fn note_variant_number() {
 /// The signed integer that serde's buffer is to get for one that may be the position of a variant.
 fn as_signed<T>(number: u64) -> Option<i64> {
     let position = u16::try_from(number).ok().filter(|_| is_buffer::<T>())?;
-    SEEN.with_borrow_mut(|seen| {
-        let seen = seen.as_mut()?;
-        let is_signed = seen.signed.contains(&seen.positions);
-        seen.positions += 1;
-        seen.has_changed_sign |= is_signed;
-        is_signed.then_some(position.into())
-    })
+    SEEN.with_borrow_mut(|seen| seen.as_mut()?.positions.add().then_some(position.into()))
 }
 
 /// A float that is not finite or may be a rounded integer, given to a type that is no float.
@@ -158,7 +145,7 @@ pub(crate) fn observe<T>(reading: impl FnOnce() -> T) -> (T, Seen) {
 
 /// Like [`observe`], but serde's buffer gets a range of its small integers as signed ones.
 pub(crate) fn observe_signed<T>(signed: Range<usize>, reading: impl FnOnce() -> T) -> (T, Seen) {
-    observe_from(Seen { signed, ..Seen::default() }, reading)
+    observe_from(Seen { positions: Positions::new(signed), ..Seen::default() }, reading)
 }
 
 fn observe_from<T>(start: Seen, reading: impl FnOnce() -> T) -> (T, Seen) {
@@ -175,7 +162,7 @@ pub(crate) fn deserialize<T: DeserializeOwned>(
         // A format may try several deserializers, and only the last one counts.
         seen.errors.clear();
         seen.extremes.clear();
-        seen.positions = 0;
+        seen.positions.count = 0;
         seen.has_utf8_binary = false;
     });
     T::deserialize(Watched(source)).map_err(|error| error.0)
@@ -221,7 +208,7 @@ impl<E: Error> Error for Counted<E> {
         let is_of_probe = matches!(found, Unexpected::Bytes(bytes @ [_, ..])
             if bytes.iter().all(|byte| *byte == PROBE_BYTE));
         if is_refused_position(found, expected) {
-            note(|seen| seen.has_refused_position = true);
+            note(|seen| seen.positions.has_refusal = true);
         }
         count(E::invalid_type(found, expected), Cause::of(found), is_of_probe)
     }
