@@ -139,8 +139,8 @@ fn a_visitor_of_unsigned_integers_neither_hides_nor_causes_a_loss() {
     };
     assert!(is_lost(r#"[{"data":7}, 5, {"data":0}]"#));
     assert!(!is_lost(r#"[{"data":7}, 5, {"data":"Open"}]"#));
-    let many = packed(vec![BTreeMap::from([("data", 7)]); 100]);
-    assert!(!is_refused::<File<Vec<Record>>>((&many, MSGPACK_TYPE)));
+    let many = packed((vec![BTreeMap::from([("data", 7)]); 100], 5));
+    assert!(!is_refused::<Buffered<File<(Vec<Record>, Unsigned)>>>((&many, MSGPACK_TYPE)));
 }
 
 #[test]

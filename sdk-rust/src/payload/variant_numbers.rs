@@ -22,29 +22,28 @@ pub(crate) fn observe(mut reading: impl FnMut() -> Result<(), String>) -> Observ
     if real.0.is_err() || !may_hide_variant(&signed) {
         return real;
     }
-    let has_variant_number =
-        search(&mut reading, &real.1).unwrap_or_else(|| has_lost_variant(&signed, &real.1));
+    let has_variant_number = search(&mut reading, &real.1);
     let (outcome, mut seen) = watched::observe(reading);
     seen.has_variant_number |= has_variant_number;
     (outcome, seen)
 }
 
 /// Halves the signed integers down to single ones, since one refusal can hide another: a visitor
-/// may take only unsigned integers. Returns `None` if that needs too many readings.
-fn search(mut reading: impl FnMut() -> Result<(), String>, real: &Seen) -> Option<bool> {
+/// may take only unsigned integers. Nothing is refused without proof, so the bound may hide a loss.
+fn search(mut reading: impl FnMut() -> Result<(), String>, real: &Seen) -> bool {
     let mut ranges = Vec::new();
     ranges.push(0..real.positions.count);
     for _ in 0..READINGS_MAX {
-        let Some(range) = ranges.pop() else { return Some(false) };
+        let Some(range) = ranges.pop() else { return false };
         let signed = watched::observe_signed(range.clone(), &mut reading);
         if range.len() > 1 && may_hide_variant(&signed) {
             let middle = range.start.midpoint(range.end);
             ranges.extend([middle..range.end, range.start..middle]);
         } else if has_lost_variant(&signed, real) {
-            return Some(true);
+            return true;
         }
     }
-    ranges.is_empty().then_some(false)
+    false
 }
 
 fn may_hide_variant((outcome, signed): &Observed) -> bool {
