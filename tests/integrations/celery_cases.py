@@ -65,7 +65,7 @@ from cronoq.celery._marks import is_key_taken
 from cronoq.celery._messages import read_message, read_request, warn_once
 from cronoq.celery._notices import ignored_settings, repeat_notice
 from cronoq.celery._outages import on_behalf_of
-from cronoq.celery._outbox import AttemptClosed
+from cronoq.celery._outbox import AttemptClosed, Outbox
 from cronoq.celery._prefetch import check_prefetch_allowed, prefetch_of
 from cronoq.celery._preparing import prepare
 from cronoq.celery._repeats import (
@@ -1004,6 +1004,28 @@ def test_an_at_most_once_task_whose_result_was_not_stored_needs_two_redrives(mon
     assert (run_here(other, result, number=3)["state"], runs.count(result.id)) == ("SUCCESS", 2)
 
 
+def test_a_forgotten_result_does_not_let_a_redrive_repeat_an_at_most_once_task(monkeypatch):
+    other, result, runs = charge_with_hook(
+        monkeypatch, "cancelled_by_client", lambda *_: None, **RETURN_SETTINGS[1]
+    )
+    run_here(other, result)
+    result.forget()
+    assert (run_here(other, result, number=2)["state"], runs) == ("SUCCESS", [result.id])
+
+
+def test_an_at_most_once_task_whose_chain_a_cancel_held_back_needs_two_redrives(monkeypatch):
+    """Its function runs on, as on a thread, and an ended task takes no signal."""
+    other, result, runs = charge_with_hook(monkeypatch, "cancelled_by_client", **RETURN_SETTINGS[1])
+    client.cancel(tasks_of(result)[0])
+    with monkeypatch.context() as cancelled:
+        cancelled.setattr(Outbox, "send_callbacks", Mock(side_effect=AttemptClosed))
+        with pytest.raises(Retryable):
+            run_here(other, result)
+    with pytest.raises(Permanent, match="after the function had returned"):
+        run_here(other, result, number=2)
+    assert runs == [result.id]
+
+
 @pytest.mark.parametrize(
     ("outcome", "kept_s", "is_refused"),
     [
@@ -1021,6 +1043,31 @@ def test_a_redrive_is_refused_once_the_result_of_a_stopped_attempt_may_have_expi
     with pytest.raises(Permanent, match="expired") if is_refused else contextlib.nullcontext():
         run_here(other, result, number=2)
     assert len(runs) == (not is_refused)
+
+
+def test_a_time_limit_after_a_published_chain_is_noted_beyond_the_results(monkeypatch):
+    other, result, runs = charge_with_hook(monkeypatch, "failed_permanently", **RETURN_SETTINGS[1])
+    with monkeypatch.context() as until_expiry:
+        until_expiry.setattr(_runner, "settle", lambda *_: _outcomes.Outcome(1, "SUCCESS"))
+        death = ChildDeath("time_limit", "", is_final=True)
+        Runner(other, "celery@test").record_death(attempt_of(result), death)
+    assert (run_here(other, result, number=2)["state"], runs) == ("SUCCESS", [])
+
+
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+def test_a_published_chain_outlives_a_late_failure_of_a_head_that_ignores_its_result(monkeypatch):
+    other, _, _ = app_with_errback()
+
+    @other.task(name="quiet", shared=False, ignore_result=True)
+    def quiet():
+        pass
+
+    steps = [other.signature(name, countdown=3600, immutable=True) for name in ("quiet", "x")]
+    result = chain(*steps, app=other)()
+    monkeypatch.setattr(type(other.backend), "mark_as_done", Mock(side_effect=OSError("down")))
+    with pytest.raises(Permanent):
+        run_here(other, result.parent)
+    assert (len(tasks_of(result)), result.state) == (1, "PENDING")
 
 
 def test_a_cancel_reaches_the_links_of_a_chain_whose_head_ignores_its_result():

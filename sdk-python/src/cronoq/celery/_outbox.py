@@ -148,6 +148,10 @@ class Outbox:
         """Tells the attempt's request from that of a task which it calls directly."""
         return context is not None and context.id == self._request.id and not context.is_eager
 
+    def has_sent_callbacks_of(self, context: Any) -> bool:
+        """Whether a request's chain goes on, whatever becomes of the task."""
+        return self._has_sent_callbacks and self.is_of(context)
+
     def rescheduled_priority(
         self, retry: dict[str, Any], max_priority: Callable[[str], int | None]
     ) -> Priority | None:

@@ -35,7 +35,6 @@ _CLAIMED, _CLOSED = "celery.claimed", "celery.closed"
 _COMPLETED, _WITHDRAWN = "celery.completed", "celery.withdrawn"
 _REFUSED, _RETURNED = "celery.refused", "celery.returned"
 _FAILED_LATE = "celery.failed-after-return"
-_NOTE_DEADLINE_S = 1.0
 
 
 class Outcome(msgspec.Struct, frozen=True):
@@ -116,6 +115,12 @@ class _InBackend:
 
     def has_returned(self) -> bool:
         return bool(read_note(self._backend, f"{self._name}-returned"))
+
+    def note_late_failure(self, attempt: int) -> None:
+        write_note(self._backend, f"{self._name}-failed-late", attempt)
+
+    def has_failed_late(self, attempt: int) -> bool:
+        return bool(read_note(self._backend, f"{self._name}-failed-late") == attempt)
 
     def note_refusal(self, text: str) -> None:
         write_note(self._backend, f"{self._name}-refused", text)
@@ -202,8 +207,7 @@ class _InJournal:
         return self._notes(_RETURNED)[-1:] == [b"1"]
 
     def note_late_failure(self, attempt: int) -> None:
-        with contextlib.suppress(TaskEndedError):  # A cancel has ended it, and not the failure.
-            self._add_in_passing(_FAILED_LATE, b"%d" % attempt)
+        self._add_in_passing(_FAILED_LATE, b"%d" % attempt)
 
     def has_failed_late(self, attempt: int) -> bool:
         return b"%d" % attempt in self._notes(_FAILED_LATE)
@@ -235,8 +239,8 @@ class _InJournal:
         while_leased(lambda: self._client.signal(self._task_id, f"{event}:{number}", content))
 
     def _add_in_passing(self, event: str, content: bytes) -> None:
-        """Does not wait out an outage, since the hooks or the report are next."""
-        self._client.signal(self._task_id, f"{event}:0", content, call_deadline=_NOTE_DEADLINE_S)
+        """Gives up at the call's deadline, not the lease's: the hooks or the report are next."""
+        self._client.signal(self._task_id, f"{event}:0", content)
 
     def _detail(self) -> TaskDetail:
         return while_leased(lambda: self._client.detail(self._task_id))

@@ -17,9 +17,11 @@ from celery.backends.base import DisabledBackend
 from cronoq import Attempt, TaskInfo
 from cronoq._safe_logger import SafeLogger
 from cronoq.blocking import Client
+from cronoq.errors import CronoqError, PermissionDeniedError, UnsupportedError
 
 from ._broker import broker_of
 from ._limits import TimeLimits
+from ._messages import warn_once
 from ._outages import while_leased
 from ._outcomes import journal_of, outcomes_of
 from ._repeats import is_at_most_once, is_stopped
@@ -36,10 +38,12 @@ class Return:
         self, request: Any, attempt: Attempt, limits: TimeLimits | None, *, stores_result: bool
     ) -> None:
         self._request, self._attempt, self._limits = request, attempt, limits
-        # A stored result is record enough. Without a backend the note goes to the server, which
-        # gets the report next unless there are hooks.
-        has_backend = not isinstance(request.task.backend, DisabledBackend)
-        self._needs_note = not stores_result if has_backend else _has_hooks(request.task)
+        task = request.task
+        if isinstance(task.backend, DisabledBackend):
+            # The note would go to the server, which gets the report next unless there are hooks.
+            self._needs_note = _has_hooks(task) or signals.task_postrun.has_listeners(task)
+        else:  # A caller may forget a result while hooks run. Django always listens to postrun.
+            self._needs_note = not stores_result or _has_hooks(task)
         self.has_happened = self._is_noted = False
 
     def note(self) -> None:
@@ -60,16 +64,20 @@ class Return:
 
     def note_interruption(self) -> None:
         """Follows an exception that the tracer lets through."""
-        if self.has_happened:
-            with _warning_on_error(self._request):
-                journal_of(self._request, self._attempt).note_late_failure(self._attempt.number)
+        if not self.has_happened:
+            return
+        request, attempt = self._request, self._attempt
+        with _warning_on_error(request):
+            try:  # The journal first, since the backend may be what has failed.
+                journal_of(request, attempt).note_late_failure(attempt.number)
+            except CronoqError:  # such as a cancel that has ended the task
+                if isinstance(request.task.backend, DisabledBackend):
+                    raise
+                outcomes_of(request, attempt).note_late_failure(attempt.number)
 
 
 def _has_hooks(task: Any) -> bool:
-    has_receivers = any(
-        signal.has_listeners(task) for signal in (signals.task_success, signals.task_postrun)
-    )
-    return has_receivers or any(
+    return signals.task_success.has_listeners(task) or any(
         getattr(getattr(task, name), "__func__", None) is not getattr(Task, name)
         for name in ("on_success", "after_return")
     )
@@ -79,6 +87,11 @@ def _has_hooks(task: Any) -> bool:
 def _warning_on_error(request: Any) -> Iterator[None]:
     try:
         yield
+    except PermissionDeniedError, UnsupportedError:
+        warn_once(
+            "the worker may not signal its tasks, so a redrive may repeat "
+            "an at-most-once function that has returned"
+        )
     except Exception as error:  # noqa: BLE001 - it would replace the task's own outcome
         logger.warning(
             "cannot note that %s has returned, so a redrive may repeat it: %r", request.id, error
@@ -87,14 +100,18 @@ def _warning_on_error(request: Any) -> Iterator[None]:
 
 def note_return_before_death(request: Any, attempt: Attempt) -> None:
     """The server records a time limit like a failure of the function, and results expire."""
-    with _warning_on_error(request):
-        journal_of(request, attempt).note_return(stands=True)
+    if _runs_at_most_once(request):
+        with _warning_on_error(request):
+            journal_of(request, attempt).note_return(stands=True)
+
+
+def _runs_at_most_once(request: Any) -> bool:
+    return is_at_most_once(request.task, broker_of(request.app).options.at_most_once)
 
 
 def has_return_note(request: Any, task: Attempt | TaskInfo) -> bool:
     """Whether an attempt of an at-most-once task has noted that its function has returned."""
-    option = broker_of(request.app).options.at_most_once
-    return is_at_most_once(request.task, option) and outcomes_of(request, task).has_returned()
+    return _runs_at_most_once(request) and outcomes_of(request, task).has_returned()
 
 
 def refusal_of_redrive(client: Client, request: Any, attempt: Attempt) -> str | None:
@@ -103,7 +120,8 @@ def refusal_of_redrive(client: Client, request: Any, attempt: Attempt) -> str | 
     The refusal is the last attempt for the next redrive, which therefore runs.
     """
     last = attempt.number - 1
-    if journal_of(request, attempt).has_failed_late(last):
+    places = journal_of(request, attempt), outcomes_of(request, attempt)
+    if any(each.has_failed_late(last) for each in places):
         return f"attempt {last} failed after the function had returned, and {_ADVICE}"
     backend = request.task.backend
     if isinstance(backend, DisabledBackend) or not (kept_s := backend.prepare_expires(None)):

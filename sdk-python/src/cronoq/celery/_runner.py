@@ -126,6 +126,7 @@ class Runner:
             raise self._discard(attempt, request, "expired")
         if attempt.number > 1:
             _drop_sent_callbacks(request, attempt)
+        began = datetime.now(UTC)
         try:
             traced = self._trace(request, attempt, may_repeat=may_repeat)
         except exceptions.Reject as error:
@@ -139,7 +140,9 @@ class Runner:
                 raise
             if outcome := settle(request, attempt, attempt.number):
                 return {"state": outcome.state, "reason": f"then the task raised {error!r}"}
-            if has_return_note(request, attempt):
+            if has_return_note(request, attempt) or (
+                not may_repeat and _has_returned(request, began)
+            ):
                 return {"state": states.SUCCESS, "reason": f"then the task raised {error!r}"}
             task = request.task
             if may_repeat and task.acks_late and task.reject_on_worker_lost and not attempt.is_last:
@@ -361,8 +364,7 @@ class Runner:
                 count_members_once(request.task.backend)
                 if not is_noted:
                     count_if_missing(self._broker.client, request, states.SUCCESS)
-                if is_at_most_once(request.task, self._broker.options.at_most_once):
-                    note_return_before_death(request, attempt)
+                note_return_before_death(request, attempt)
                 if death.cause == "time_limit":
                     backend = request.task.backend
                     result = backend.get_result(request.id) if stores_result(request) else None
@@ -374,8 +376,10 @@ class Runner:
                 _call_after_return(request, states.FAILURE, error)
             else:
                 record_failure(request, exceptions.WorkerLostError(death.message))
-        elif outcome.state == states.SUCCESS and death.cause == "time_limit":
-            _call_after_return(request, states.SUCCESS, outcome.result)
+        elif outcome.state != states.FAILURE:
+            note_return_before_death(request, attempt)
+            if outcome.state == states.SUCCESS and death.cause == "time_limit":
+                _call_after_return(request, states.SUCCESS, outcome.result)
         send_body_if_due(request)
         close_chords_of_chain(request)
         send_body_if_uncounted(request)

@@ -16,6 +16,7 @@ from celery.app.task import Context
 from celery.backends.base import DisabledBackend
 
 from ._notes import is_redis
+from ._outbox import OUTBOX
 
 
 def end_unreached_tasks(backend: Any) -> None:
@@ -66,7 +67,10 @@ def _mark_as_failure(
     is_stored = options.get("store_result", True)
     # Celery ends plain links itself, unless the result of the task before them is ignored.
     tasks = _unreached(backend, links) if state in states.PROPAGATE_STATES else []
-    awaited = [task for task in tasks if is_stored or not _ignores_result(backend.app, task)]
+    goes_on = (outbox := OUTBOX.get()) is not None and outbox.has_sent_callbacks_of(request)
+    awaited = [
+        task for task in tasks if is_stored or not (goes_on or _ignores_result(backend.app, task))
+    ]
     has_groups = any(each.get("subtask_type") for each in links)
     if state not in states.PROPAGATE_STATES or not (has_groups or (awaited and not is_stored)):
         mark()
