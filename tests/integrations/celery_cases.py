@@ -1004,6 +1004,17 @@ def test_an_at_most_once_task_whose_result_was_not_stored_needs_two_redrives(mon
     assert (run_here(other, result, number=3)["state"], runs.count(result.id)) == ("SUCCESS", 2)
 
 
+def test_a_cancel_in_a_hook_warns_of_no_repeat(monkeypatch, caplog):
+    def cancel(*_):
+        client.cancel(tasks_of(result)[0])
+        raise AttemptClosed
+
+    other, result, _ = charge_with_hook(monkeypatch, "cancelled_by_client", cancel)
+    with pytest.raises(Retryable):
+        run_here(other, result)
+    assert [each.message for each in caplog.records if each.name == "cronoq.celery"] == []
+
+
 def test_a_forgotten_result_does_not_let_a_redrive_repeat_an_at_most_once_task(monkeypatch):
     other, result, runs = charge_with_hook(
         monkeypatch, "cancelled_by_client", lambda *_: None, **RETURN_SETTINGS[1]

@@ -202,9 +202,11 @@ class Outbox:
         if self._callbacks is not None:
             self.require_open()
 
-    def drop_callbacks(self) -> None:
-        """Follows an interrupted tracer."""
+    def follow_interruption(self) -> None:
+        """Drops the callbacks that are still held back when the tracer is interrupted."""
         release_locks(self._request.app, self._callbacks or ())
+        if self._return and not self._is_stored:
+            self._return.note_interruption()
 
     def send_callbacks(self, result: Any) -> None:
         """Precedes the storing of the result."""

@@ -60,10 +60,14 @@ class Return:
         if self._is_noted:
             with _warning_on_error(self._request):
                 outcomes_of(self._request, self._attempt).note_return(stands=False)
-        self.note_interruption()
+        self._note_late_failure()
 
     def note_interruption(self) -> None:
-        """Follows an exception that the tracer lets through."""
+        """Follows an exception that the tracer lets through, unless an outcome is stored."""
+        if not self._is_noted:
+            self._note_late_failure()
+
+    def _note_late_failure(self) -> None:
         if not self.has_happened:
             return
         request, attempt = self._request, self._attempt

@@ -317,9 +317,7 @@ class Runner:
             outbox.finish(has_failed=True)
             raise
         except BaseException:
-            outbox.drop_callbacks()
-            if returned:
-                returned.note_interruption()
+            outbox.follow_interruption()
             raise
         finally:
             OUTBOX.reset(token)
