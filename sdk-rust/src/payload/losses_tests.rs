@@ -18,6 +18,18 @@ struct Buffered<T> {
     inner: T,
 }
 
+#[derive(Debug, PartialEq, Deserialize)]
+enum Status {
+    Open,
+    Closed(bool),
+}
+
+#[derive(Debug, PartialEq, Deserialize)]
+#[serde(tag = "data")]
+enum Tagged {
+    Open,
+}
+
 /// Whether a strict codec refuses a payload, which the plain one must read.
 #[track_caller]
 fn is_refused<T: DeserializeOwned + 'static>((payload, media): (&[u8], &str)) -> bool {
@@ -55,16 +67,6 @@ fn nan_in_a_json_value_is_a_loss() {
 
 #[test]
 fn an_integer_for_the_name_of_a_variant_is_a_loss() {
-    #[derive(Debug, PartialEq, Deserialize)]
-    enum Status {
-        Open,
-        Closed(bool),
-    }
-    #[derive(Debug, PartialEq, Deserialize)]
-    #[serde(tag = "data")]
-    enum Tagged {
-        Open,
-    }
     assert!(is_refused::<Tagged>((&packed(0), MSGPACK_TYPE)));
     assert!(!is_refused::<Tagged>((&packed("Open"), MSGPACK_TYPE)));
     assert!(is_refused::<File<Status>>((&packed(0), MSGPACK_TYPE)));
@@ -76,16 +78,6 @@ fn an_integer_for_the_name_of_a_variant_is_a_loss() {
 
 #[test]
 fn an_integer_for_a_buffered_variant_is_a_loss() {
-    #[derive(Debug, PartialEq, Deserialize)]
-    enum Status {
-        Open,
-        Closed(bool),
-    }
-    #[derive(Debug, PartialEq, Deserialize)]
-    #[serde(tag = "data")]
-    enum Tagged {
-        Open,
-    }
     let closed = packed(BTreeMap::from([(1, true)]));
     let sent = (&closed[..], MSGPACK_TYPE);
     assert!(is_refused::<Buffered<File<Status>>>(sent));
@@ -107,11 +99,6 @@ fn an_integer_for_a_buffered_variant_is_a_loss() {
 
 #[test]
 fn a_visitor_of_unsigned_integers_neither_hides_nor_causes_a_loss() {
-    #[derive(Deserialize)]
-    #[serde(tag = "data")]
-    enum Tagged {
-        Open,
-    }
     type Record = Either<Tagged, File<u8>>;
     struct Unsigned;
     impl<'de> Deserialize<'de> for Unsigned {
